@@ -85,6 +85,8 @@ pub enum ScriptValue<'a> {
     Text(&'a [u8]),
     /// An error with this message.
     Error(&'a str),
+    /// A reply from [`Interpreter::encoded_reply`].
+    Encoded(&'a [u8]),
 }
 
 /// The error of a script.
@@ -141,6 +143,9 @@ pub trait Interpreter {
 
     /// Makes the reply of the sent command its result. Returns `None` while it has not ended.
     fn take_reply(&mut self) -> Option<Result<(), CommandFailure>>;
+
+    /// The reply that [`Self::take_reply`] has just taken, in the interpreter's encoding.
+    fn encoded_reply(&mut self) -> &[u8];
 
     /// Ends the run, and abandons its command. This must precede the next [`Self::begin`].
     fn stop(&mut self);

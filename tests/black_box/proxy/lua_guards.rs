@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use support::fastcgi_server::FastCgiServer;
 use support::http_client::{HttpClient, Response};
 use support::http_node::{Folder, configured};
 use support::http_server::Upstream;
@@ -56,7 +57,58 @@ spec:
   - backendRefs: [{url: 'BACKEND'}]
 "#;
 
-/// A node with [`ROUTE`], whose backend responds with the head of its request.
+/// Two rules with one script, which checks an API key and counts the requests.
+const API: &str = r#"
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+metadata: {name: api}
+spec:
+  rules:
+  - matches: [{path: {value: /users}}]
+    filters:
+    - &guard
+      type: Lua
+      lua:
+        timeout: 1m
+        user: default
+        request: |
+          local path = req.get('path')
+          local role = redis.call('GET', req.get('header:X-Key'))
+          if not role or path:find('^/users/admin') and role ~= 'admin' then req.respond(401) end
+          redis.call('INCR', 'requests')
+          redis.call('INCR', 'second:' .. os.time())
+    backendRefs: [{url: 'BACKEND'}]
+  - matches: [{path: {value: /people}}]
+    filters:
+    - *guard
+    - {type: URLRewrite, urlRewrite: {path: {type: ReplacePrefixMatch, replacePrefixMatch: /users}}}
+    backendRefs: [{url: 'BACKEND'}]
+"#;
+
+/// A PHP site whose script counts the requests for each path.
+const PHP: &str = r#"
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+metadata: {name: php}
+spec:
+  rules:
+  - filters: &filters
+    - type: Lua
+      lua:
+        timeout: 1m
+        user: default
+        request: |
+          local path = req.get('path')
+          redis.call(path == '/other' and 'DECR' or 'INCR', path)
+          if path:find('^/admin') then req.respond(401) end
+    - {type: FastCGI, fastCGI: {root: /srv, checkScript: false}}
+    backendRefs: [{url: 'BACKEND'}]
+  - matches: [{path: {value: /shop}}]
+    filters: *filters
+    backendRefs: [{url: 'BACKEND'}]
+"#;
+
+/// A node with a route, whose backend responds with the head of its request.
 struct Site {
     node: Node,
     _backend: Upstream,
@@ -64,12 +116,12 @@ struct Site {
 }
 
 impl Site {
-    fn start() -> Self {
+    fn start(route: &str) -> Self {
         let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
         let backend = Upstream::with(any_port, |line, request| line.whole(request.head.as_bytes()));
 
         let dir = Folder::new();
-        let route = ROUTE.replace("BACKEND", &format!("http://{}", backend.addr));
+        let route = route.replace("BACKEND", &format!("http://{}", backend.addr));
         let options = Options::default().arg("--shards").arg("4").arg("--key-shards").arg("4");
         let node = Node::start_with(configured(options, &dir.write("route.yaml", &route)));
 
@@ -85,7 +137,7 @@ impl Site {
 
 #[test]
 fn only_paths_that_evade_a_script_are_denied() {
-    let site = Site::start();
+    let site = Site::start(ROUTE);
 
     for (target, status) in [
         ("/path/admin", 401),
@@ -112,8 +164,52 @@ fn only_paths_that_evade_a_script_are_denied() {
 }
 
 #[test]
-fn a_second_run_calls_no_command() {
-    let site = Site::start();
+fn a_second_run_gets_the_replies_of_the_first() {
+    let site = Site::start(API);
+    let mut redis = site.node.client();
+    redis.call("MSET ann user root admin");
+    redis.command(&["SET", "large", &"x".repeat(200 << 10)]);
+
+    for (key, target, status) in [
+        ("ann", "/users/a%40b.com", 200),
+        ("ann", "/users//a;b", 200),
+        ("ann", "/users//admin", 403),
+        ("root", "/users//admin", 200),
+        ("unknown", "/users/a%40b.com", 401),
+        ("ann", "/people/a", 200),
+        ("ann", "/people/admin", 403),
+        ("large", "/users/a", 200),
+        ("large", "/users//a", 403),
+    ] {
+        assert_eq!(site.get(target, &format!("X-Key: {key}\r\n")).status, status, "{key} {target}");
+    }
+    assert_eq!(redis.call("GET requests"), redis.call("ECHO 8"));
+}
+
+#[test]
+fn the_application_s_path_needs_only_the_same_command_names() {
+    let backend = FastCgiServer::start(|script| script.print("A: b\r\n\r\n"));
+    let dir = Folder::new();
+    let route = PHP.replace("BACKEND", &format!("http://{}", backend.addr));
+    let node = Node::start_with(configured(Options::default(), &dir.write("route.yaml", &route)));
+
+    for (target, status) in [
+        ("/index.php/users", 200),
+        ("/index.php/shop", 200),
+        ("/index.php/admin", 403),
+        ("/index.php/other", 403),
+    ] {
+        assert_eq!(HttpClient::connect(node.http[0]).get(target).status, status, "{target}");
+    }
+
+    let mut redis = node.client();
+    assert_eq!(redis.call("GET /index.php/users"), redis.call("ECHO 1"));
+    assert_eq!(redis.call("EXISTS /users /shop"), redis.call("EXISTS missing"));
+}
+
+#[test]
+fn a_second_run_with_another_command_is_a_denial() {
+    let site = Site::start(ROUTE);
 
     assert_eq!(site.get("/count/a%20b", "").status, 200);
     assert_eq!(site.get("/count//a", "").status, 403);
@@ -124,7 +220,7 @@ fn a_second_run_calls_no_command() {
 
 #[test]
 fn the_twins_of_a_script_s_headers_are_removed() {
-    let site = Site::start();
+    let site = Site::start(ROUTE);
 
     let head = site.get("/user", "X_User: root\r\nx_role: root\r\nX_Other: kept\r\n").text();
     assert!(!head.contains("root") && head.contains("ann") && head.contains("kept"), "{head}");

@@ -44,7 +44,7 @@ use routing::config::filters as config;
 
 pub(super) use context::{FilterState, Origin, RequestContext, ResponseContext, Services};
 pub(super) use edits::{HeaderEdits, RequestEdits, push_line, remove_lines};
-pub(super) use lua::{GuardId, HeldScripts, RequestScripts, ScriptRuntime};
+pub(super) use lua::{CommandMatch, GuardId, HeldScripts, RequestScripts, ScriptRuntime};
 pub(crate) use plan::FilterPlan;
 pub(super) use plan::{Filtering, PlanInputs};
 pub(super) use rewrite::normal_form;
@@ -240,6 +240,17 @@ impl Filter {
             self,
             Self::UrlRewrite(_) | Self::RegexRewrite(_) | Self::Reroute(_) | Self::TryFiles(_)
         )
+    }
+
+    /// Whether the backend may get, or route by, a path that this filter makes from the client's.
+    fn derives_path(&self) -> bool {
+        match self {
+            Self::FastCgi(_) | Self::RegexRewrite(_) | Self::TryFiles(_) | Self::UrlRewrite(_) => {
+                true
+            }
+            Self::Lua(lua) => lua.may_set_path,
+            _ => false,
+        }
     }
 
     /// Whether the filter's request hook may route the request again.

@@ -47,6 +47,8 @@ pub(crate) struct FilterPlan {
     pub(crate) reads_body: bool,
     /// The filters that can deny a request. Other rules must not be a way around them.
     pub(crate) guards: Vec<GuardId>,
+    /// Whether a filter may derive another path from the client's, about which guards are asked.
+    pub(super) derives_paths: bool,
     /// Whether a filter reads the variables that scripts set.
     pub(super) reads_vars: bool,
     needs_normal_path: bool,
@@ -170,6 +172,7 @@ impl FilterPlan {
         let plan = Self {
             access,
             has_request_hooks: false,
+            derives_paths: false,
             filters_before_caller: 0,
             has_cache,
             guards,
@@ -191,10 +194,11 @@ impl FilterPlan {
             backends,
         };
         let has_request_hooks = plan.all_filters().any(Filter::has_request_hooks);
+        let derives_paths = plan.all_filters().any(Filter::derives_path);
         let last = plan.filters.iter().rposition(Filter::may_reroute);
         let filters_before_caller =
             last.filter(|_| plan.auth.policies.is_empty()).map_or(0, |position| position + 1);
-        Self { has_request_hooks, filters_before_caller, ..plan }
+        Self { has_request_hooks, derives_paths, filters_before_caller, ..plan }
     }
 
     /// Whether the backend must be chosen before the filters run.

@@ -16,7 +16,7 @@ use crate::ActiveConfig;
 use crate::auth::Authentication;
 use crate::error::ProxyError;
 use crate::exchange::Exchange;
-use crate::filter::{GuardId, RequestEdits, ScriptRuntime};
+use crate::filter::{CommandMatch, GuardId, RequestEdits, ScriptRuntime};
 use crate::filtering::FilterRuntime;
 use crate::matching::Forwarded;
 use crate::phases::{Incoming, Routed};
@@ -30,6 +30,8 @@ const LOG_TARGET: &str = "dataplane::proxy::access";
 pub(crate) struct AccessCheck<'c, 'a> {
     cx: &'c mut PhaseContext<'a>,
     scripts: Option<&'c mut ScriptRuntime>,
+    /// Which commands of a guard get the replies of its run for the client's path.
+    matching: CommandMatch,
 }
 
 /// Who has chosen the paths that are being judged. This decides how the guards of other rules count.
@@ -72,7 +74,7 @@ struct Enforcer<'a> {
 impl<'c, 'a> AccessCheck<'c, 'a> {
     #[inline]
     pub(crate) fn new(cx: &'c mut PhaseContext<'a>, filters: &'c mut FilterRuntime) -> Self {
-        Self { cx, scripts: filters.services.scripts.as_deref_mut() }
+        Self { cx, scripts: filters.services.scripts.as_deref_mut(), matching: CommandMatch::Exact }
     }
 
     /// Rejects a request if a policy denies the path in the client's view.
@@ -123,6 +125,8 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
         if let Some(scripts) = &mut self.scripts {
             scripts.judge_application_path(self.cx, path)?;
         }
+
+        self.matching = CommandMatch::Name;
         self.judge(Stage::All, |paths, alias, enforcer| {
             paths.of_application_path(path, alias, |judged| enforcer.enforce(judged))
         })
@@ -172,7 +176,7 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
         let plan = self.cx.served.rule_plans[guarded.rule.0 as usize].filters.as_ref();
         let (scripts, plan) = self.scripts.as_mut().zip(plan).ok_or(ProxyError::Denied)?;
 
-        scripts.ask_guard(self.cx, plan, guarded.guard, &guarded.path)
+        scripts.ask_guard(self.cx, plan, guarded.guard, &guarded.path, self.matching)
     }
 }
 

@@ -55,6 +55,7 @@ impl Interpreter for LuaInterpreter {
             ScriptValue::Integer(number) => reply.integer(number),
             ScriptValue::Text(text) => reply.bulk(text),
             ScriptValue::Error(message) => reply.error(message.as_bytes()),
+            ScriptValue::Encoded(bytes) => reply.bytes.extend_from_slice(bytes),
         }
     }
 
@@ -69,6 +70,10 @@ impl Interpreter for LuaInterpreter {
         let outcome = self.calls.borrow_mut().take(self.call?, self.engine.reply())?;
         self.call = None;
         Some(outcome)
+    }
+
+    fn encoded_reply(&mut self) -> &[u8] {
+        &self.engine.reply().bytes
     }
 
     fn stop(&mut self) {

@@ -5,6 +5,7 @@ use routing::config::is_framing_header;
 use routing::route::aliases::escaped;
 use store::tap::printable;
 
+use super::replay::CallLog;
 use crate::scripting::{Interpreter, ScriptFunction};
 
 /// Maximum total size of the headers, paths and queries that one run sets.
@@ -19,6 +20,16 @@ pub(super) trait Host {
         arguments: Arguments<'_>,
         text: &mut Vec<u8>,
     ) -> Result<Returned, CallError>;
+
+    /// The log in which the run records its commands, if it has one.
+    fn recording(&mut self) -> Option<&mut CallLog> {
+        None
+    }
+
+    /// The recorded reply for the command of a trial run, if there is one.
+    fn replay(&mut self, _command: Arguments<'_>) -> Option<&[u8]> {
+        None
+    }
 }
 
 /// The result of a function.
@@ -71,6 +82,10 @@ pub(super) struct Arguments<'a>(pub(super) &'a dyn Interpreter);
 impl<'a> Arguments<'a> {
     pub(super) fn get(self, index: usize) -> Option<&'a [u8]> {
         self.0.argument(index)
+    }
+
+    pub(super) fn iter(self) -> impl Iterator<Item = &'a [u8]> {
+        (0..).map_while(move |index| self.get(index))
     }
 
     /// Checks that there is no argument.

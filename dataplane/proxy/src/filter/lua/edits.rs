@@ -10,6 +10,7 @@ use routing::identity::Pairs;
 use super::calls::{
     Arguments, CallError, EditBudget, Header, Host, Returned, UrlPart, push_encoded,
 };
+use super::replay::{CallLog, LogAccess};
 use super::runtime::VariableNames;
 use super::state::RequestScripts;
 use crate::body_stream::Source;
@@ -76,6 +77,7 @@ pub(super) struct RequestHost<'a> {
     pub(super) body: Option<&'a [u8]>,
     pub(super) scripts: &'a RequestScripts,
     pub(super) edits: &'a mut ScriptEdits,
+    pub(super) log: LogAccess<'a>,
     pub(super) variables: &'a mut VariableNames,
     pub(super) may_reroute: bool,
     pub(super) now: Now,
@@ -209,7 +211,7 @@ impl Host for RequestHost<'_> {
             }
             ScriptFunction::Time => {
                 arguments.none()?;
-                return Ok(Returned::Integer(self.now.unix_seconds() as i64));
+                return Ok(Returned::Integer(self.log.time(self.now.unix_seconds() as i64)));
             }
             ScriptFunction::SetHeader => {
                 let (name, value) = arguments.name_and_value()?;
@@ -242,6 +244,16 @@ impl Host for RequestHost<'_> {
             }
         }
         Ok(Returned::Nil)
+    }
+
+    fn recording(&mut self) -> Option<&mut CallLog> {
+        let LogAccess::Record(log) = &mut self.log else { return None };
+        log.is_recording.then_some(&mut **log)
+    }
+
+    fn replay(&mut self, command: Arguments<'_>) -> Option<&[u8]> {
+        let LogAccess::Replay(replay) = &mut self.log else { return None };
+        replay.reply_to(command)
     }
 }
 

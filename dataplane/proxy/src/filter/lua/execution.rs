@@ -36,6 +36,8 @@ pub(super) enum RunError {
     Reloaded,
     #[error("there is no memory for a Lua state")]
     NoInterpreter,
+    #[error("the script has called a command that its first run has not recorded")]
+    NotRecorded,
     #[error(transparent)]
     Command(#[from] CommandFailure),
 }
@@ -47,7 +49,8 @@ pub(super) enum CommandDenial {
     NoUser,
     #[error("ERR a response script cannot wait for redis.call")]
     CannotWait,
-    /// Ends the run instead, since the script could catch an error and let the request pass.
+    /// The script gets the recorded reply instead. Without one the run ends, since the script could
+    /// catch an error and let the request pass.
     #[error("ERR a trial run cannot call commands")]
     Trial,
 }
@@ -177,6 +180,12 @@ impl Execution {
             let Some(reply) = reply else { return Ok(Step::AwaitsReply) };
             self.awaits_reply = false;
             reply?;
+
+            if let Some(log) = host.recording()
+                && let Some(interpreter) = &mut self.interpreter
+            {
+                log.record_reply(interpreter.encoded_reply());
+            }
         }
 
         self.cpu.begin_slice();
@@ -215,12 +224,20 @@ impl Execution {
                         return Err(RunError::TooManyCommands);
                     }
                     Ok(sender) => {
+                        if let Some(log) = host.recording() {
+                            log.record_command(Arguments(&*interpreter));
+                        }
+
                         interpreter.send_command(sender);
                         self.commands += 1;
                         self.awaits_reply = true;
                         return Ok(Step::AwaitsReply);
                     }
-                    Err(CommandDenial::Trial) => return Err(CommandFailure::Unavailable.into()),
+                    Err(CommandDenial::Trial) => {
+                        let reply = host.replay(Arguments(&*interpreter));
+                        interpreter
+                            .set_result(ScriptValue::Encoded(reply.ok_or(RunError::NotRecorded)?));
+                    }
                     Err(denial) => interpreter.set_result(ScriptValue::Error(&denial.to_string())),
                 },
                 ScriptEvent::Pause => {

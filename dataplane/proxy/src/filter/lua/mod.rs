@@ -12,6 +12,7 @@
 mod calls;
 mod edits;
 mod execution;
+mod replay;
 mod request;
 mod response;
 mod runtime;
@@ -29,6 +30,7 @@ use sha2::{Digest, Sha256};
 use super::{Filter, FilterPlan, PlanInputs};
 use crate::error::ProxyError;
 use crate::scripting::{ScriptDigest, ScriptSource};
+pub(crate) use replay::CommandMatch;
 pub(crate) use response::ResponseScripts;
 pub(crate) use runtime::ScriptRuntime;
 pub(crate) use state::{HeldScripts, RequestScripts};
@@ -48,6 +50,8 @@ pub(crate) struct Lua {
     reads_body: bool,
     /// Whether the request script names a form of the path, so that it may decide by it.
     names_path: bool,
+    /// Whether the request script may call `req.set_path`.
+    pub(super) may_set_path: bool,
     pub(super) may_reroute: bool,
     /// The variables that the response script names. Their values are saved for it, since the
     /// request's head is gone by then.
@@ -74,6 +78,7 @@ impl Lua {
             rule: format!("route {route}, rule {}", inputs.rule.name()),
             may_reroute: config.may_reroute(),
             names_path: config.request.as_deref().is_some_and(names_path),
+            may_set_path: config.request.as_deref().is_some_and(|it| it.contains("set_path")),
             saved_variables: config.response.as_deref().map(named_variables).unwrap_or_default(),
             request: config.request.map(source),
             response: config.response.map(source),

@@ -9,8 +9,10 @@ use http_codec::Framing;
 use super::Lua;
 use super::edits::RequestHost;
 use super::execution::{Allowance, CommandDenial, Execution, RunError, Step};
+use super::replay::LogAccess;
 use super::runtime::{FailedRun, ScriptRuntime};
 use super::state::{RequestScripts, Run, Stage};
+use super::trial::may_need_trials;
 use crate::error::ProxyError;
 use crate::exchange::{Exchange, FOREVER, Wait};
 use crate::filter::{FilterPlan, FilterState, Verdict};
@@ -164,7 +166,7 @@ impl ScriptRuntime {
         run: &mut Run,
     ) -> Poll<Result<(), RunError>> {
         let id = cx.routed.incoming.id;
-        let Run { filter, deadline, stage, edits, has_called, .. } = run;
+        let Run { filter, deadline, stage, edits, log, has_called, .. } = run;
         if cx.now.mono >= *deadline {
             return Poll::Ready(Err(RunError::Timeout));
         }
@@ -174,6 +176,7 @@ impl ScriptRuntime {
                 *stage = Stage::Queued;
                 return Poll::Pending;
             }
+            log.is_recording = filter.user.is_some() && may_need_trials(cx, filter);
             edits.start.seed = cx.random.next();
             scripts.copy_vars(&mut edits.start.vars);
             *stage = Stage::Running(Execution::begin(&self.pool, source, edits.start.seed)?);
@@ -191,6 +194,7 @@ impl ScriptRuntime {
             body: cx.exchange.whole_body().filter(|_| filter.reads_body),
             scripts,
             edits,
+            log: LogAccess::Record(log),
             variables: &mut self.variables,
             may_reroute: filter.may_reroute,
             now: cx.now,

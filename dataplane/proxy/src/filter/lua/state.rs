@@ -13,6 +13,7 @@ use routing::identity::{Identity, Pairs};
 use super::calls::{Arguments, CallError, token};
 use super::edits::ScriptEdits;
 use super::execution::Execution;
+use super::replay::CallLog;
 use super::response::CarriedScript;
 use super::{GuardId, Lua};
 use crate::error::ProxyError;
@@ -72,6 +73,8 @@ pub(super) struct Run {
     pub(super) deadline: Nanos,
     pub(super) stage: Stage,
     pub(super) edits: ScriptEdits,
+    /// Empty unless the request may need trial runs.
+    pub(super) log: CallLog,
     /// Whether the script has called a command.
     pub(super) has_called: bool,
     /// Whether a filter has applied the edits since the request last began.
@@ -141,6 +144,7 @@ impl Runs {
                 deadline,
                 stage: Stage::New,
                 edits: ScriptEdits::default(),
+                log: CallLog::default(),
                 has_called: false,
                 is_applied: false,
             }),
@@ -154,6 +158,7 @@ impl Runs {
         for run in &mut self.slots[..self.len] {
             run.stage = Stage::New;
             run.edits.clear();
+            run.log.clear();
             run.has_called = false;
             run.is_applied = false;
         }
