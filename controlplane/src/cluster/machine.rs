@@ -245,7 +245,6 @@ impl ConfigMachine {
             Command::Adopt(configuration) => {
                 if state.configuration.revision() == 0 {
                     state.configuration = configuration.into();
-                    state.is_cache_split = placement::has_lost_replication(&state.configuration);
                 }
                 Response::Revision(state.configuration.revision())
             }

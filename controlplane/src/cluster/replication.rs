@@ -237,7 +237,10 @@ impl Cluster {
 
     /// Whether the last change of the Keyspace has ended replication.
     pub(crate) fn is_cache_split(&self) -> bool {
-        self.member.replicated.borrow().is_cache_split
+        let state = self.member.replicated.borrow();
+
+        // An adopted configuration does not set the flag, and all releases must apply that entry alike.
+        state.is_cache_split || placement::has_lost_replication(&state.configuration)
     }
 
     /// Whether the cache's keys are spread over several primaries, or are about to be.
