@@ -154,7 +154,7 @@ impl StartingNode {
             replication: &data.replication,
             limits: &data.limits,
             mesh: &mesh,
-            crashes: marker.crashes,
+            crashes: marker.crashes.clone(),
             upgrades: &requests.requester,
         };
         let access_log = telemetry.access_log.as_ref();

@@ -32,7 +32,7 @@ pub struct NodeHealth {
     pub resources: Resources,
     /// The use of memory, descriptors and disk by each consumer.
     pub budgets: Vec<Budget>,
-    /// The node's starts after a crash in the last ten minutes; 0 once it has run for two minutes.
+    /// The node's starts after a crash in the last ten minutes.
     pub recent_crashes: u32,
     /// The inodes in use on the file system of the data directory.
     pub used_inodes: u64,

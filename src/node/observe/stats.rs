@@ -104,7 +104,7 @@ impl NodeStatsSource {
             host,
             clusters: node.limits.clusters().clone(),
             budgets: node.budgets.clone(),
-            crashes: node.crashes,
+            crashes: node.crashes.clone(),
         });
         let recorded = source.clone();
         std::thread::Builder::new().name("recorder".into()).spawn(move || recorded.record())?;

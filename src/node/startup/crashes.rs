@@ -6,25 +6,27 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 const FILE: &str = "running";
 /// The period in which crashes are counted.
 const WINDOW: Duration = Duration::from_secs(10 * 60);
-/// The uptime from which earlier crashes are no longer reported.
-const STABLE_UPTIME: Duration = Duration::from_secs(2 * 60);
 
-/// The starts after a crash in the last ten minutes, including that of this process.
-#[derive(Clone, Copy, Debug)]
+/// The recent starts after a crash, including that of this process.
+#[derive(Clone, Debug)]
 pub(crate) struct RecentCrashes {
-    count: u32,
-    started: Instant,
+    /// Their Unix times in seconds.
+    starts: Vec<u64>,
 }
 
 impl RecentCrashes {
-    /// Their number; 0 once this process has run for a while.
-    pub(crate) fn count(self) -> u32 {
-        if self.started.elapsed() < STABLE_UPTIME { self.count } else { 0 }
+    /// Their number in the last ten minutes.
+    pub(crate) fn count(&self) -> u32 {
+        self.count_at(unix_seconds())
+    }
+
+    fn count_at(&self, now: u64) -> u32 {
+        self.starts.iter().filter(|at| is_recent(**at, now)).count() as u32
     }
 }
 
@@ -39,7 +41,7 @@ pub(crate) struct RunMarker {
 impl RunMarker {
     /// In an upgrade, the file is that of the previous process, which still runs.
     pub(crate) fn create(directory: Option<&Path>, is_upgrade: bool, id: u64) -> Self {
-        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        let now = unix_seconds();
         let path = directory.map(|directory| directory.join(FILE));
         let left_over = path.as_ref().filter(|_| !is_upgrade).and_then(|it| fs::read(it).ok());
         let starts = left_over.map_or_else(Vec::new, |content| unclean_starts(&content, now));
@@ -48,7 +50,7 @@ impl RunMarker {
         let content: String = lines.map(|number| number.to_string() + "\n").collect();
         let path = path.filter(|path| fs::write(path, &content).is_ok());
 
-        let crashes = RecentCrashes { count: starts.len() as u32, started: Instant::now() };
+        let crashes = RecentCrashes { starts };
         Self { file: path.map(|path| (path, content)), crashes }
     }
 }
@@ -69,7 +71,15 @@ fn unclean_starts(content: &[u8], now: u64) -> Vec<u64> {
     let content = String::from_utf8_lossy(content);
     let times = content.lines().skip(1).filter_map(|line| line.parse::<u64>().ok());
 
-    times.filter(|at| at.abs_diff(now) < WINDOW.as_secs()).chain([now]).collect()
+    times.filter(|at| is_recent(*at, now)).chain([now]).collect()
+}
+
+fn is_recent(at: u64, now: u64) -> bool {
+    at.abs_diff(now) < WINDOW.as_secs()
+}
+
+fn unix_seconds() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 
 #[cfg(test)]
@@ -83,6 +93,12 @@ mod tests {
     }
 
     #[test]
+    fn a_crash_counts_for_ten_minutes_whatever_the_uptime() {
+        let crashes = RecentCrashes { starts: vec![1_000, 1_150, 1_300] };
+        assert_eq!([1_449, 1_600, 1_900].map(|now| crashes.count_at(now)), [3, 2, 0]);
+    }
+
+    #[test]
     fn a_stop_or_an_upgrade_is_no_crash() {
         let dir = std::env::temp_dir().join(format!("corelane-crashes-{}", std::process::id()));
         fs::create_dir_all(&dir).unwrap();
@@ -91,11 +107,11 @@ mod tests {
         drop(start(false, 1));
         let old = start(false, 2);
         let new = start(true, 3);
-        assert_eq!([old.crashes.count, new.crashes.count], [0, 0]);
+        assert_eq!([old.crashes.count(), new.crashes.count()], [0, 0]);
 
         drop(old);
         let after_crash = start(false, 4);
-        assert_eq!(after_crash.crashes.count, 1);
+        assert_eq!(after_crash.crashes.count(), 1);
         fs::remove_dir_all(&dir).unwrap();
     }
 }
