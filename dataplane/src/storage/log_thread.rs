@@ -532,11 +532,11 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
     }
 
     fn mark_full(&mut self) {
-        self.refuse_writes(JournalState::Full, "the disk is full", "there is room");
+        self.refuse_writes(JournalState::Full, "the disk is full");
     }
 
     /// Enters `state`, in which the next segment is tried again and again.
-    fn refuse_writes(&mut self, state: JournalState, cause: &str, until: &str) {
+    fn refuse_writes(&mut self, state: JournalState, cause: &str) {
         // A journal that resumed would sync again, and take the lost data for durable.
         if self.shared.state() == JournalState::Failed {
             return;
@@ -547,7 +547,11 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
         }
 
         if self.shared.state() != state {
-            tracing::error!("{cause}: writes are refused until {until}");
+            let recovery = match state {
+                JournalState::Full => "there is room",
+                _ => "the journal can create files again",
+            };
+            tracing::error!("{cause}: writes are refused until {recovery}");
         }
         self.shared.set_state(state);
         self.retry_at.get_or_insert_with(|| self.host.now() + FULL_RETRY);
@@ -569,7 +573,7 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
         } else {
             let dir = self.journal.segments().dir().display();
             let cause = format!("the journal cannot create a file in {dir}: {error}");
-            self.refuse_writes(JournalState::Blocked, &cause, "it can");
+            self.refuse_writes(JournalState::Blocked, &cause);
         }
     }
 
