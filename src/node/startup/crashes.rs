@@ -8,7 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-const FILE: &str = "running";
+pub(super) const FILE: &str = "running";
 /// The period in which crashes are counted.
 const WINDOW: Duration = Duration::from_secs(10 * 60);
 

@@ -71,6 +71,11 @@ pub(crate) fn may_have_files(directory: &Path) -> bool {
 /// separate errors later, some of them at run time.
 pub(crate) fn unusable(directory: &Path) -> Option<PathBuf> {
     let refuses = |path: &Path, rights| access(path, rights) == Err(Errno::ACCESS);
+    let run_marker = directory.join(super::crashes::FILE);
+    if refuses(&run_marker, Access::READ_OK) {
+        return Some(run_marker);
+    }
+
     SUBDIRS.iter().map(|name| directory.join(name)).find_map(|dir| {
         if refuses(&dir, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK) {
             return Some(dir);
