@@ -155,8 +155,8 @@ impl HttpProxy {
         let rule = routed.rule;
         // The policies and caches of other rules concern this one, too.
         let shortcut = served.rule_plans[rule.0 as usize].shortcut.as_ref().filter(|_| {
-            !(served.has_access_policies || routed.is_rerouted || has_script)
-                && !(served.has_guards && routed.is_path_ambiguous())
+            let may_evade_guard = served.has_guards && routed.is_path_ambiguous();
+            !(served.has_access_policies || routed.is_rerouted || has_script || may_evade_guard)
                 && (!served.has_caches || incoming.head.method == Method::Get)
         });
         if shortcut.is_some() {
