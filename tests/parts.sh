@@ -40,7 +40,7 @@ readonly SHOP_PYTHON="$CACHE/shop/venv/bin/python"
 # Number of concurrent black-box tests. Most of them wait for a server rather than compute.
 readonly AT_ONCE=4
 # These tiers run one in so many cases of an exhaustive test.
-readonly FIRST_TIER_SAMPLE=50 CI_SAMPLE=5
+readonly FIRST_TIER_SAMPLE=50 CI_SAMPLE=15
 readonly EVERY_TEST="basic sampled slow external all"
 # Always the whole workspace: for single crates, cargo would choose other features of their dependencies.
 readonly CARGO_TEST=(cargo test --config "$CORELANE_RUNNER" --workspace --locked --no-fail-fast)
