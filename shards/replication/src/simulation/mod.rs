@@ -59,7 +59,7 @@ fn no_acknowledged_write_is_lost_and_the_set_recovers() {
         "{replies} replies, {reads} replica reads, {promotions} promotions, {full} full and \
          {partial} partial resyncs"
     );
-    assert!(reads > replies / 5, "the replicas served reads");
+    assert_coverage(reads > replies / 5, "the replicas served reads");
     assert_coverage(
         replies > 0 && promotions > 1 && full > 0 && partial > 0,
         "the runs did something",
