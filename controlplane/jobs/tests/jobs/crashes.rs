@@ -354,7 +354,8 @@ pub(super) fn check(world: &World) -> BTreeMap<RunId, Seen> {
 /// The seeds to simulate: `CORELANE_SEED`, or else the first `count`. The lower tiers of `./test`
 /// divide that by `CORELANE_SAMPLE`.
 pub(super) fn seeds(count: u64) -> impl Iterator<Item = u64> {
-    let divisor = std::env::var("CORELANE_SAMPLE").map_or(1, |text| text.parse().unwrap());
+    let divisor =
+        std::env::var("CORELANE_SAMPLE").map_or(1, |text| text.parse().expect("a number"));
     let count = count.div_ceil(divisor);
 
     let one = std::env::var("CORELANE_SEED").ok().and_then(|seed| seed.parse().ok());
