@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-/// Number of mutations tried for each file of the corpus.
+/// Number of mutations tried for each file of the corpus. CI divides it by `CORELANE_SAMPLE`.
 const MUTATIONS: usize = 300;
 
 /// Bytes that are syntax for at least one parser.
@@ -47,10 +47,12 @@ fn mutate(data: &mut Vec<u8>, other: &[u8], state: &mut u64) {
 
 fn replay(name: &str, target: fn(&[u8])) {
     let files = corpus(name);
+    let divisor =
+        std::env::var("CORELANE_SAMPLE").map_or(1, |text| text.parse().expect("a number"));
     let mut state = 0x5eed;
     for file in &files {
         target(file);
-        for _ in 0..MUTATIONS {
+        for _ in 0..MUTATIONS / divisor {
             let mut data = file.clone();
             let other = &files[next(&mut state) % files.len()];
             mutate(&mut data, other, &mut state);

@@ -105,7 +105,7 @@ fn a_command_waiting_for_a_lock_is_not_overtaken() {
 
 /// A read of a slot that is locked continuously must join the lock queue instead of starving.
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn a_read_of_a_contended_slot_does_not_starve() {
     const HOLDERS: usize = 5;
     const EACH: usize = 200;
@@ -144,7 +144,7 @@ fn a_read_of_a_contended_slot_does_not_starve() {
 /// wait on the owning shard. The rest must stay in the connection's input buffer, and all replies
 /// must be in order.
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn parked_commands_per_client_are_bounded() {
     const WAIT: usize = 64;
     // The first client is on the shard that owns the slots, the second is not.

@@ -350,7 +350,7 @@ fn proxy_conversations_hold_in_process() {
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn conversations_hold_byte_by_byte() {
     all_hold(|case| {
         let all = ways(2, Delivery::ByteByByte, false).to_vec();
@@ -359,7 +359,7 @@ fn conversations_hold_byte_by_byte() {
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn conversations_hold_with_random_fragmentation() {
     all_hold(|case| {
         let all = wanted(0..8).flat_map(|seed| ways(seed, Delivery::Whole, true));

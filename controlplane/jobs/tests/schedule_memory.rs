@@ -32,7 +32,7 @@ fn job(n: usize) -> DocumentChange {
 
 /// Applies daily jobs in four time zones and simulates one day.
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn schedules_are_small() {
     let jobs = 50_000;
     let since: Timestamp = "2027-01-01T00:00:00Z".parse().expect("an instant");

@@ -291,7 +291,7 @@ fn run(seed: u64) -> Seen {
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn seeds() {
     let range = std::env::var("STORAGE_SEEDS").unwrap_or_else(|_| "0..60".into());
     let (from, to) = range.split_once("..").expect("STORAGE_SEEDS=FROM..TO");

@@ -232,7 +232,7 @@ impl Model {
 
 proptest! {
     #[test]
-    #[ignore = "ci: slow"]
+    #[ignore = "all: slow"]
     fn ready_output_is_the_longest_complete_prefix(
         ops in prop::collection::vec(ops(), 0..150),
     ) {

@@ -150,7 +150,7 @@ fn script_that_has_written_cannot_be_killed() {
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn memory_is_limited() {
     let mut scripts = Scripts::new(1);
     for text in [
@@ -178,7 +178,7 @@ fn garbage_of_long_strings_does_not_exhaust_the_memory() {
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn scripts_compile_after_one_has_exhausted_the_memory() {
     let mut scripts = Scripts::new(1);
     // Leaves a string table that later collections shrink.

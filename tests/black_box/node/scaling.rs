@@ -9,7 +9,7 @@ use support::node::binary;
 use support::tools;
 
 #[test]
-#[ignore = "ci: needs Node.js"]
+#[ignore = "all: slow, needs Node.js"]
 fn each_workload_has_a_table_and_curves() {
     let dir = Folder::new();
     let mut bench = Command::new(binary().with_file_name("corelane-bench"));

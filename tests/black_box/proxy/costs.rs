@@ -351,7 +351,7 @@ fn survives_descriptor_exhaustion(driver: &str) {
 }
 
 on_each_driver!(
-    #[ignore = "ci: needs 20,000 open files"]
+    #[ignore = "all: slow, needs 20,000 open files"]
     nothing_is_leaked,
     few_open_files,
     survives_descriptor_exhaustion,

@@ -416,7 +416,7 @@ fn a_route_without_endpoints(driver: &str) {
 }
 
 on_each_driver!(
-    #[ignore = "ci: needs Node.js"]
+    #[ignore = "all: slow, needs Node.js"]
     a_hundred_reloads,
     #[ignore = "ci: slow"]
     an_invalid_configuration_is_rejected_entirely,

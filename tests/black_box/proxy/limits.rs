@@ -290,6 +290,6 @@ on_any_driver!(
     one_bucket_for_the_node,
     http_and_resp_share_a_bucket,
     keys_select_separate_buckets,
-    #[ignore = "ci: slow"]
+    #[ignore = "all: slow"]
     a_million_keys,
 );

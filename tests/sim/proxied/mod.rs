@@ -148,7 +148,7 @@ fn proxy_seeds() {
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn a_proxy_seed_is_replayed_to_the_byte() {
     for seed in [3, 14, 15] {
         let (one, two) = (check(seed), check(seed));

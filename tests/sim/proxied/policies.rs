@@ -155,7 +155,7 @@ fn retries_reach_the_only_healthy_endpoint() {
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn policies_lose_no_request_that_succeeds_without_them() {
     let fields = [
         "retry: {attempts: 2, budgetPercent: 1}, ",

@@ -102,7 +102,7 @@ fn valid_documents_compile() {
 
 /// Computing suggestions for every dangling reference would take quadratic time.
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn only_the_first_dangling_references_get_suggestions() {
     let mut text = "apiVersion: v1\nkind: Service\nmetadata: {name: shop}\n\
         spec: {ports: [{port: 80}]}\n"
@@ -123,7 +123,7 @@ fn only_the_first_dangling_references_get_suggestions() {
 
 /// Truncating a valid file at any offset never panics, and every error points into the file.
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn a_truncated_file_loads_or_has_located_errors() {
     for path in manifests("good") {
         let (name, text) = read(&path);

@@ -92,7 +92,7 @@ fn sent(change: &Change) -> Change {
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn stored_documents_recompile_like_a_full_compile() {
     let (mut written, mut refused) = (0, 0);
     for seed in 0..40 {
@@ -148,7 +148,7 @@ impl Drop for Folder {
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn files_recompile_like_a_full_compile() {
     let dir = std::env::temp_dir().join(format!("corelane-recompile-{}", std::process::id()));
     let dir = Folder(dir);

@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "ci: slow"]
+    #[ignore = "all: slow"]
     fn a_burst_of_runs_is_followed_as_soon_as_it_is_decided() {
         const JOBS: usize = 5 * EXTRA_READS;
         let start: Timestamp = "2027-01-01T00:00:00Z".parse().expect("an instant");
@@ -202,7 +202,7 @@ mod tests {
     /// A scheduler that takes over with precomputed due times makes the same decisions as one that
     /// reads all jobs.
     #[test]
-    #[ignore = "ci: slow"]
+    #[ignore = "all: slow"]
     fn a_standby_takeover_makes_the_same_decisions() {
         let schedules = ["* * * * *", "*/7 * * * *", "H H * * *", "@every 90s", "0 0 30 2 *"];
         for seed in 0..6 {

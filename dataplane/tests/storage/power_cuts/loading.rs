@@ -94,7 +94,7 @@ fn follow(seed: u64) -> u32 {
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn following_a_journal_equals_a_restart() {
     assert!((1..=16).map(follow).sum::<u32>() > 0, "frames went to two segments");
 }

@@ -297,7 +297,7 @@ fn a_spike_after_a_pause_is_not_rejected_for_an_earlier_overload() {
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn bounds_hold_in_every_interval_under_random_load_and_clock_steps() {
     for seed in 0..40 {
         let mut rng = Rng::new(seed);
@@ -342,7 +342,7 @@ fn losing_the_home_adds_one_burst_and_fails_no_request() {
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn each_side_of_a_partition_keeps_the_bound_and_healing_restores_it() {
     for seed in 0..10 {
         let mut world = World::new(seed, 5, 1, token_bucket(Scope::Strict, 500, 200));

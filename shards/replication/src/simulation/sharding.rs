@@ -14,7 +14,7 @@ fn worlds_with_one_fault(seed: u64) -> impl Iterator<Item = World> {
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn a_fault_at_any_step_of_a_move_loses_and_duplicates_nothing() {
     let mut cancelled = 0;
     for mut world in seeds(0..1).flat_map(worlds_with_one_fault) {
@@ -55,7 +55,7 @@ fn a_move_waits_for_the_read_leases_of_unreachable_replicas() {
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn breaking_any_rule_of_moves_is_noticed() {
     for mutant in [
         Mutant::ServesAfterProposingMove,

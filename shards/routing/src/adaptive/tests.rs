@@ -82,7 +82,7 @@ fn assert_few_rejections(periods: &[Period], seconds: Range<usize>) {
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn little_is_rejected_below_the_capacity() {
     let mixes = [(0.0, 1.0), (0.1, 20.0), (0.1, 100.0), (0.5, 20.0), (0.8, 100.0)];
     let check = |run: &Simulation| run.rejected(0..40) < 0.01;
@@ -97,7 +97,7 @@ fn little_is_rejected_below_the_capacity() {
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn slow_requests_that_occupy_the_workers_are_no_overload() {
     for backend in [&SMALL[..], &FAST[..2], &SLOW[..1]].concat() {
         for slow in [(0.1, 20.0), (0.1, 100.0), (0.01, 200.0), (0.002, 500.0)] {
@@ -149,7 +149,7 @@ fn long_polls_and_a_sudden_load_are_not_a_queue() {
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn an_overload_is_limited_despite_distortions() {
     let distortions: [fn(Period) -> Period; 5] = [
         |it| Period { bypass: (0.3, 0.3), ..it },

@@ -251,7 +251,7 @@ fn truncated_archives_are_rejected() {
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn bit_flips_are_rejected_or_harmless() {
     let whole = input().compile().expect("a configuration");
     let (mut bytes, expected) = (whole.as_bytes().to_vec(), read(&whole));

@@ -51,7 +51,7 @@ fn a_rotated_list_keeps_its_ttl() {
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn the_journal_recreates_tiny_keys_with_their_ttls_and_flags() {
     for seed in 0..100 {
         let (mut mirrored, mut rng) = (Mirrored::new(), Rng::new(seed));

@@ -166,7 +166,7 @@ fn request() -> impl Strategy<Value = Words> {
 
 proptest! {
     #[test]
-    #[ignore = "ci: slow"]
+    #[ignore = "all: slow"]
     fn a_group_replies_like_its_commands_in_sequence(
         count in 1..6u16,
         runs in prop::collection::vec(prop::collection::vec((request(), any::<bool>()), 1..40), 1..6),

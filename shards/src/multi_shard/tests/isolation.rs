@@ -109,7 +109,7 @@ fn finish(node: &mut Node, host: ClientNo, names: &Names, actors: &mut [Actor]) 
 
 proptest! {
     #[test]
-    #[ignore = "ci: slow"]
+    #[ignore = "all: slow"]
     fn operations_of_several_clients_are_isolated_and_all_end(shards in 1..6u16, seed: u64) {
         for roles in [&ROLES[..], &FOLLOWERS] {
             let wrongs = play(shards, seed, roles, true);
@@ -120,7 +120,7 @@ proptest! {
 
 /// Shows that the isolation checks detect each kind of violation when locking is disabled.
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn without_locks_each_check_fails() {
     let mut seen: BTreeMap<Wrong, u64> = BTreeMap::new();
     for seed in 0..SEEDS_WITHOUT_HOLDS {

@@ -255,7 +255,7 @@ fn a_transaction_of_scripts_is_one_batch() {
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn the_journal_recreates_tiny_keys_across_shards() {
     for seed in 0..30 {
         let (mut node, mut rng) =
@@ -280,7 +280,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 12, ..ProptestConfig::default() })]
 
     #[test]
-    #[ignore = "ci: slow"]
+    #[ignore = "all: slow"]
     fn moved_values_survive_a_restart(
         shards in 2..5u16, later in 1..5u16, seed: u64, begins in 1..300usize, stalled in 0..6u16,
     ) {
@@ -308,7 +308,7 @@ proptest! {
     }
 
     #[test]
-    #[ignore = "ci: slow"]
+    #[ignore = "all: slow"]
     fn operations_are_atomic_at_every_journal_cut(
         shards in 1..5u16, later in 1..5u16, seed: u64, begins in 1..1_000usize,
     ) {

@@ -150,19 +150,19 @@ fn nothing_is_lost(command: &str, options: &str, copies: bool, overwrites: bool)
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn a_rename_that_is_refused_has_changed_nothing() {
     nothing_is_lost("RENAME", "", false, true);
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn a_renamenx_that_is_refused_has_changed_nothing() {
     nothing_is_lost("RENAMENX", "", false, false);
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn a_copy_that_is_refused_has_changed_nothing() {
     nothing_is_lost("COPY", "", true, false);
     nothing_is_lost("COPY", " REPLACE", true, true);

@@ -310,7 +310,7 @@ fn scripts_have_every_command_on_keys_and_transactions() {
 
 proptest! {
     #[test]
-    #[ignore = "ci: slow"]
+    #[ignore = "all: slow"]
     fn replies_are_independent_of_the_shard_count(
         script in script(),
         seed: u64,

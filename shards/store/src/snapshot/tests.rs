@@ -196,7 +196,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 60, ..ProptestConfig::default() })]
 
     #[test]
-    #[ignore = "ci: slow"]
+    #[ignore = "all: slow"]
     fn recovery_restores_the_exact_state(
         changes in prop::collection::vec((0..9u8, any::<u16>(), 0..200u16, 0..1000u64), 1..400),
         begin in 0..200usize, pace in 1..9usize, shards in 1..4u16, later in 1..5u16,

@@ -243,7 +243,7 @@ fn scanned(store: &mut Store, db: DbId, now: u64) -> Vec<(Vec<u8>, Vec<u8>)> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
     #[test]
-    #[ignore = "ci: slow"]
+    #[ignore = "all: slow"]
     fn behaves_like_a_map(
         ops in prop::collection::vec(ops(), 1..120),
         weak in any::<bool>(),

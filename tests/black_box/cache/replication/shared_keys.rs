@@ -79,7 +79,7 @@ fn dump(node: &Node) -> BTreeMap<String, (i64, Vec<String>)> {
 /// All replicas converge to the same keys. Covers full and partial resync, different shard counts,
 /// and a node without a journal.
 #[test]
-#[ignore = "ci: needs root"]
+#[ignore = "all: slow, needs root"]
 fn all_members_end_up_with_the_same_keys() {
     isolated(|| {
         let mut cluster =

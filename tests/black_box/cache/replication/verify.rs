@@ -130,7 +130,7 @@ fn report_of_changed_standby(dir: &Folder, source: &Node) -> Value {
 }
 
 #[test]
-#[ignore = "ci: needs root"]
+#[ignore = "all: slow, needs root"]
 fn copies_are_equal_under_load_and_a_changed_slot_is_named() {
     isolated(|| {
         let dir = Folder::new();

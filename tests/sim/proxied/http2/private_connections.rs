@@ -95,7 +95,7 @@ fn a_client_keeps_32_connections() {
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn a_full_shard_closes_the_least_recently_used_connection() {
     let mut scene = scene("http", WINDOW, 1);
     let mut backends = Vec::new();

@@ -65,7 +65,7 @@ fn instants(zone: &TimeZone, local: jiff::civil::DateTime, follows_clock: bool) 
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn runs_match_a_scan_of_every_minute() {
     let (mut rng, names) = (Rng::with_seed(seed()), zone_names());
     let (mut runs, mut skipped) = (0, 0);

@@ -20,7 +20,7 @@ impl World {
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn every_node_gets_a_share_after_a_restart_or_a_cut() {
     const LOAD: [usize; 3] = [60, 60, 120];
     let mut failures = Vec::new();

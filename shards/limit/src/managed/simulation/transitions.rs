@@ -74,7 +74,7 @@ impl World {
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn no_transition_refills_a_quota() {
     let algorithms = [Algorithm::FixedWindow, Algorithm::SlidingLog, Algorithm::TokenBucket];
     let scopes = [Scope::Strict, Scope::Eventual, Scope::Node];
@@ -124,7 +124,7 @@ fn no_transition_refills_a_quota() {
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn members_that_leave_together_hand_all_buckets_over() {
     for seed in 0..24 {
         let scope = [Scope::Strict, Scope::Eventual][seed as usize % 2];

@@ -246,7 +246,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    #[ignore = "ci: slow"]
+    #[ignore = "all: slow"]
     fn recovery_restores_collections_changed_during_a_snapshot(
         before in prop::collection::vec((0..14u8, 0..2u8, 0..1000usize), 0..40),
         during in prop::collection::vec((0..22u8, 0..2u8, 0..1000usize), 0..60),
@@ -273,7 +273,7 @@ proptest! {
     }
 
     #[test]
-    #[ignore = "ci: slow"]
+    #[ignore = "all: slow"]
     fn recovery_follows_values_that_moved_before_during_and_after_a_snapshot(
         steps in prop::collection::vec((0..19u8, 0..5usize, 1..5usize, 0..1000usize), 1..30),
         snapshot_from in 0..30usize,

@@ -95,7 +95,7 @@ fn zipf() -> impl FnMut() -> usize {
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn adaptive_eviction_resists_scans() {
     let mut draw = zipf();
     let is_scan = |read: usize| read % (5 * CAPACITY) >= 4 * CAPACITY;
@@ -106,7 +106,7 @@ fn adaptive_eviction_resists_scans() {
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn adaptive_eviction_keeps_a_part_of_a_loop() {
     let [adaptive, lru, lfu] = compare(|read| read % (CAPACITY * 3 / 2));
 
@@ -114,7 +114,7 @@ fn adaptive_eviction_keeps_a_part_of_a_loop() {
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn adaptive_eviction_follows_a_hot_set_that_moves() {
     let mut draw = zipf();
     let [adaptive, lru, lfu] = compare(|read| draw() + read / (5 * CAPACITY) * 8 * CAPACITY);

@@ -106,7 +106,7 @@ fn older_replicas_take_over_only_if_their_disks_keep_up() {
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn a_slow_replica_leaves_and_returns_only_once_it_is_fast() {
     let faults: [fn(&mut World); 3] = [
         |world| world.slow_down_disk(2, 1_000, FOREVER),

@@ -80,7 +80,7 @@ fn large_array(random: &mut Rng, len: usize) -> Json {
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn recovery_restores_a_document_that_was_edited_during_a_snapshot() {
     for seed in 0..200 {
         let mut random = Rng::new(seed);
