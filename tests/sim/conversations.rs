@@ -146,7 +146,7 @@ fn play(world: &mut World<'_>, section: &Section, protocol: u8, wrong: &mut Vec<
 const NEED_A_REAL_CLOCK: [&str; 1] = ["A slow command is a spike"];
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn conversations_hold_in_process() {
     let tests = support::root().join("tests");
     let dirs = ["conversations", "conversations_extensions"].map(|dir| tests.join(dir));
