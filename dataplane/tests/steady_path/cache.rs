@@ -307,7 +307,7 @@ fn one_step_operations_allocate_nothing(server: &Server, clients: &mut [TcpStrea
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn neither_driver_allocates_or_waits_for_a_lock() {
     let _turn = alone();
     for driver in driver::test_support::kernel_drivers() {
