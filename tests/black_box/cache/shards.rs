@@ -95,7 +95,7 @@ fn cross_shard_commands_are_atomic(driver: &str) {
                 }));
             }
             let enough = || done.iter().all(|done| done.load(Ordering::Relaxed) >= ROUNDS);
-            let end = Instant::now() + Duration::from_secs(60);
+            let end = Instant::now() + Duration::from_secs(30) * support::BUSY;
             // A worker that has exited early has failed, and the join below reports that.
             while !enough() && Instant::now() < end && !workers.iter().any(|w| w.is_finished()) {
                 std::thread::sleep(Duration::from_millis(10));

@@ -200,7 +200,7 @@ fn a_rejected_join_reports_the_reason() {
 
 /// Applies 10,000 route documents, then checks that a change to one of them reaches all nodes.
 #[test]
-#[ignore = "ci: needs Node.js"]
+#[ignore = "all: slow, needs Node.js"]
 fn ten_thousand_routes() {
     let one = http_peers::node("one", 0, Duration::from_secs(5));
     let two = http_peers::node("two", 0, Duration::from_secs(5));

@@ -84,7 +84,7 @@ fn an_external_ca_signs_and_its_intermediate_is_replaced_at_once() {
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn three_nodes_replace_the_intermediate_under_load_and_a_backup_keeps_it() {
     let dir = Folder::new();
     let first = start(&dir, "a", &[]);

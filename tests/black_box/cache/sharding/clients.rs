@@ -42,7 +42,7 @@ impl Drop for Application {
 }
 
 #[test]
-#[ignore = "ci: needs root"]
+#[ignore = "all: slow, needs root"]
 fn libraries_follow_moves_and_a_failover() {
     isolated(|| {
         let mut cluster = Cluster::start(4, 6381);

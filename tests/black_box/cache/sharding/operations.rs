@@ -46,7 +46,7 @@ fn a_move_that_does_not_fit_is_refused() {
 }
 
 #[test]
-#[ignore = "ci: needs root"]
+#[ignore = "all: slow, needs root"]
 fn a_removed_node_passes_its_slots_on() {
     isolated(|| {
         let mut cluster = Cluster::start(4, 6381);
@@ -91,7 +91,7 @@ fn a_removed_node_passes_its_slots_on() {
 }
 
 #[test]
-#[ignore = "ci: needs root"]
+#[ignore = "all: slow, needs root"]
 fn an_export_during_rebalancing_restores_into_another_cluster() {
     isolated(|| {
         let lost = Cluster::start(3, 6381);
@@ -122,7 +122,7 @@ fn an_export_during_rebalancing_restores_into_another_cluster() {
 }
 
 #[test]
-#[ignore = "ci: needs root"]
+#[ignore = "all: slow, needs root"]
 fn a_live_valkey_migrates_into_a_cluster_that_is_rebalancing() {
     isolated(|| {
         let cluster = Cluster::start(3, 6381);

@@ -381,7 +381,7 @@ fn play(faults: impl IntoIterator<Item = Fault>) {
 }
 
 #[test]
-#[ignore = "ci: needs root"]
+#[ignore = "all: slow, needs root"]
 fn each_fault_once() {
     play(FAULTS);
 }
