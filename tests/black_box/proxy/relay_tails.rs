@@ -198,7 +198,7 @@ on_each_driver!(
 
 /// The pause is longer than the 60 s for which a half-closed relay may be silent.
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn a_consumer_may_pause_after_its_producer_has_closed() {
     let dir = Folder::new();
     let control_plane = start(&dir, "relay", &[]);

@@ -11,7 +11,7 @@ use super::ledger::Load;
 use super::{Cluster, SOON, data, gauge, has_role, isolated, unreplicated};
 
 #[test]
-#[ignore = "ci: needs root"]
+#[ignore = "all: slow, needs root"]
 fn six_nodes_go_from_two_primaries_to_three_and_back_and_lose_a_primary() {
     isolated(|| {
         let spec = |primaries: usize| format!("cluster: {{primaries: {primaries}, replicas: 1}}");

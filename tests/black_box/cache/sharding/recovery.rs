@@ -44,7 +44,7 @@ fn check_survivor_comes_first(dir: &Folder, survivor: &str, older: &str) {
 }
 
 #[test]
-#[ignore = "ci: needs root"]
+#[ignore = "all: slow, needs root"]
 fn a_backup_and_a_survivor_rebuild_a_cache_that_lost_its_majority() {
     isolated(|| {
         let mut lost = Cluster::start(3, 6381);
