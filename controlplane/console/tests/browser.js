@@ -169,7 +169,19 @@ async function controlsJobs() {
 
   flakyStatus = 500;
   await demo.call("jobs", { enqueue: { job: "team/flaky", tasks: [{ id: "order-7", body: MARKUP }] } });
+  await demo.call("jobs/team%2Fflaky/tasks", { id: "order/8", body: "unwanted" });
   await seeRow("Queue", MARKUP);
+  await card("Backlog").locator("canvas").waitFor();
+
+  const search = card("Queue").getByRole("searchbox");
+  await search.fill("order/8");
+  await card("Queue").getByRole("row").filter({ hasText: MARKUP }).waitFor({ state: "detached" });
+  const unwanted = card("Queue").getByRole("row").filter({ hasText: /Failed.*unwanted/ });
+  await unwanted.getByRole("button", { name: "Delete" }).click();
+  await page.getByRole("dialog").getByRole("button", { name: "Delete" }).click();
+  await card("Queue").getByText("No such task").waitFor();
+  await search.fill("");
+
   flakyStatus = 200;
   await clickFor(button("Retry all"), card("Runs").getByRole("row").filter({ hasText: /order-7\s*Succeeded/ }));
 }

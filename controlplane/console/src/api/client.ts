@@ -22,6 +22,8 @@ export class ApiError extends Error {
 export interface RequestOptions {
   /** With a body the method is POST. */
   body?: unknown;
+  /** The method of a request without a body; by default GET. */
+  method?: "DELETE";
   bearer?: string;
   timeoutMs?: number;
 }
@@ -37,19 +39,20 @@ function errorMessage(status: number, text: string): string {
 
 /** Calls a route below `/api/v1/`. Throws only `ApiError`. */
 export async function request<T>(path: string, options: RequestOptions = {}): Promise<T> {
-  const { body, bearer = token.value } = options;
+  const { body, method, bearer = token.value } = options;
   const isPost = body !== undefined;
   let response: Response;
   let text: string;
   try {
     response = await fetch(`/api/v1/${path}`, {
+      method,
       ...(isPost && { method: "POST", body: JSON.stringify(body) }),
       headers: {
         ...(isPost && { "Content-Type": "application/json" }),
         ...(bearer && { Authorization: `Bearer ${bearer}` }),
       },
       cache: "no-store",
-      signal: AbortSignal.timeout(options.timeoutMs ?? (isPost ? WRITE_TIMEOUT_MS : READ_TIMEOUT_MS)),
+      signal: AbortSignal.timeout(options.timeoutMs ?? (isPost || method ? WRITE_TIMEOUT_MS : READ_TIMEOUT_MS)),
     });
     text = await response.text();
   } catch {

@@ -219,6 +219,8 @@ export interface Route {
   route: string;
   limits: string[];
   backends: Backend[];
+  /** The job for which an Enqueue filter stores the requests. */
+  job?: string;
 }
 
 export interface Backend {
@@ -297,8 +299,11 @@ export interface TaskCounts {
 export interface Task {
   run: number;
   id?: string;
+  state: string;
   attempts: number;
   detail: string;
+  /** Absent once only the outcome of the task is kept. */
+  priority?: number;
   bodyBytes?: number;
   /** Only the role `write` gets it. */
   body?: string;
@@ -307,6 +312,9 @@ export interface Task {
 export interface TaskPage {
   counts: TaskCounts;
   oldestDue?: string;
+  /** The ended attempts since the scheduler started, if the job has started tasks. */
+  attempts?: { succeeded: number; failed: number };
+  next?: number;
   tasks: Task[];
 }
 
@@ -345,7 +353,7 @@ export interface OutputPart {
   onlyTail?: string;
 }
 
-export type JobRequest = { run: string } | { start: { job: string; parameters: Record<string, string> } } | { pause: string } | { resume: string } | { again: number } | { cancel: number } | { cancelPipeline: number } | { repeatPipeline: number } | { retryTasks: string };
+export type JobRequest = { run: string } | { start: { job: string; parameters: Record<string, string> } } | { pause: string } | { resume: string } | { again: number } | { cancel: number } | { cancelPipeline: number } | { repeatPipeline: number } | { retryTasks: string } | { purgeTasks: string };
 
 export interface DocumentKey {
   kind: string;

@@ -1,9 +1,9 @@
-// A live chart of the cluster's recent rates.
+// A live chart of recent values, by default the cluster's rates.
 
 import { useEffect, useRef, useState } from "preact/hooks";
 import uPlot from "uplot";
 import { type Format, orUnknown } from "../format";
-import { type Cluster, HISTORY_MS } from "../model/cluster";
+import { HISTORY_MS } from "../model/cluster";
 import type { Rates } from "../model/rates";
 import { useStore } from "../store";
 import { theme } from "../theme";
@@ -12,17 +12,27 @@ import { Card, type Tone } from "./basics";
 const HEIGHT = 150;
 /** A young chart shows this much time, and then widens to the whole history. */
 const MIN_SPAN_SECONDS = 60;
+const WHOLE_STEPS = [1, 10, 100, 1_000, 10_000, 100_000, 1_000_000].flatMap((power) => [power, 2 * power, 5 * power]);
 
 /** Charts are defined as constants, since a new object creates a new plot. */
-export interface ChartSpec {
+export interface ChartSpec<Values = Rates> {
   title: string;
   format: Format;
   /** The upper end of the axis, if it is fixed. */
   max?: number;
-  series: { label: string; tone: Tone; value: (rates: Rates) => number | null }[];
+  series: { label: string; tone: Tone; value: (rates: Values) => number | null }[];
+  /** Whether the axis has only whole numbers. */
+  isCount?: boolean;
 }
 
-function plotOptions(spec: ChartSpec, width: number, onCursor: (index?: number) => void): uPlot.Options {
+/** A point without values is a gap. */
+export interface ChartPoint<Values> {
+  atMs: number;
+  rates?: Values;
+  partial?: boolean;
+}
+
+function plotOptions<Values>(spec: ChartSpec<Values>, width: number, onCursor: (index?: number) => void): uPlot.Options {
   const style = getComputedStyle(document.documentElement);
   const color = (name: string) => style.getPropertyValue(`--${name}`).trim();
   const axis = { stroke: color("muted"), font: `11px ${style.fontFamily}`, ticks: { show: false } };
@@ -47,13 +57,13 @@ function plotOptions(spec: ChartSpec, width: number, onCursor: (index?: number) 
     },
     axes: [
       { ...axis, size: 26, space: 80, incrs: [15, 30, 60, 120, 300, 600, 900, 1_800], grid: { show: false }, values: (_, ticks) => ticks.map(clock) },
-      { ...axis, size: 66, space: 32, grid: { stroke: color("border"), width: 1 }, values: (_, ticks) => ticks.map(spec.format) },
+      { ...axis, size: 66, space: 32, ...(spec.isCount && { incrs: WHOLE_STEPS }), grid: { stroke: color("border"), width: 1 }, values: (_, ticks) => ticks.map(spec.format) },
     ],
     series: [{}, ...spec.series.map(({ tone }) => ({ stroke: color(tone), fill: `${color(tone)}1a`, width: 1.75, points: { show: false } }))],
   };
 }
 
-export function Chart({ spec, history }: { spec: ChartSpec; history: Cluster["history"] }) {
+export function Chart<Values = Rates>({ spec, history }: { spec: ChartSpec<Values>; history: ChartPoint<Values>[] }) {
   const container = useRef<HTMLDivElement>(null);
   const [plot, setPlot] = useState<uPlot>();
   const [cursor, setCursor] = useState<number>();

@@ -2,7 +2,7 @@
 
 import type { Budget } from "../api/types";
 import { Badge, Card, Meter, Table } from "../components/basics";
-import { bytes, count, nodeLabel, orUnknown, percent } from "../format";
+import { bytes, count, nodeLabel, orUnknown, percent, UNKNOWN } from "../format";
 
 /** From this share of its limit, a consumer is highlighted. */
 const HIGH_USE = 0.9;
@@ -38,11 +38,10 @@ function BudgetRow({ node, budget }: NodeBudget) {
   const refused = orUnknown(refusedTotal, count);
   return (
     <tr>
-      <th scope="row">
-        {resource} <span class="muted">{consumer.replaceAll("_", " ")}</span>
-      </th>
+      <th scope="row">{resource}</th>
+      <td>{consumer === "all" ? "total" : consumer.replaceAll("_", " ")}</td>
       <td>{nodeLabel(node)}</td>
-      <td>{limit !== undefined && <Meter share={share(budget)} label={percent(share(budget))} tone={share(budget) >= HIGH_USE ? "warn" : "info"} />}</td>
+      <td>{limit === undefined ? UNKNOWN : <Meter share={share(budget)} label={percent(share(budget))} tone={share(budget) >= HIGH_USE ? "warn" : "info"} />}</td>
       <td class="number">{format(used)}</td>
       <td class="number">{orUnknown(limit, format)}</td>
       <td class="number">{recentlyRefused > 0 ? <Badge tone="bad">{refused}</Badge> : refused}</td>
@@ -55,7 +54,7 @@ export function Budgets({ byNode }: { byNode: Record<string, Budget[]> }) {
   if (rows.length === 0) return null;
   return (
     <Card title="Budgets" aside={Object.keys(byNode).length > 1 && "Each consumer on its fullest node"}>
-      <Table columns={["Consumer", "Node", "Share", "#Used", "#Limit", "#Refused"]}>
+      <Table columns={["Resource", "Consumer", "Node", "Share", "#Used", "#Limit", "#Refused"]}>
         {rows.map((row) => (
           <BudgetRow key={`${row.budget.resource}/${row.budget.consumer}`} {...row} />
         ))}

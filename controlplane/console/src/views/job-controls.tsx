@@ -60,16 +60,18 @@ function RunDialog({ job, onRun, onClose }: { job: Job; onRun?: (run: number) =>
 }
 
 /** `onRun` gets the number of a run that the user has started. */
-export function JobActions({ job, onRun }: { job: Job; onRun?: (run: number) => void }) {
+export function JobActions({ job, isQueue = job.tasks !== undefined, onRun }: { job: Job; isQueue?: boolean; onRun?: (run: number) => void }) {
   const { name } = job;
   const isPaused = job.state === "Paused";
+  // A run without a task would send the handler of a queue an empty request.
+  const canRun = !isQueue || Boolean(job.schedule);
   const [isAsking, setAsking] = useState(false);
   const run = () => (job.parameters ? setAsking(true) : send({ run: name }, `Started ${name}.`, onRun));
   const toggle = () => (isPaused ? send({ resume: name }, `Resumed ${name}.`) : send({ pause: name }, `Paused ${name}.`));
   return (
     <>
       <ActionButton label={isPaused ? "Resume" : "Pause"} onAction={toggle} />
-      <ActionButton label="Run now" primary={onRun !== undefined} onAction={run} />
+      {canRun && <ActionButton label="Run now" primary={onRun !== undefined && !isQueue} onAction={run} />}
       {isAsking && <RunDialog job={job} onRun={onRun} onClose={() => setAsking(false)} />}
     </>
   );

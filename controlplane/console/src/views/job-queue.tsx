@@ -1,61 +1,137 @@
-// The queue of a job: its backlog, and its failed tasks with their bodies.
+// The queue of a job: charts of its backlog and rate, and its tasks by state or by ID.
 
+import { useEffect, useState } from "preact/hooks";
 import { useQuery } from "../api/poll";
-import type { Task, TaskPage } from "../api/types";
+import type { Task, TaskCounts, TaskPage } from "../api/types";
 import { ActionButton } from "../components/actions";
-import { Card, Empty, Loaded, Table } from "../components/basics";
-import { relativeTime } from "../format";
-import { withQuery } from "../router";
+import { Card, Choice, Continuation, Empty, Loaded, SearchBox } from "../components/basics";
+import { Chart, type ChartSpec } from "../components/chart";
+import { count, plural, rate, relativeTime } from "../format";
+import { type QueueSample, type QueueValues, withSample } from "../model/queue";
+import { useNumberParam, useParam, withQuery } from "../router";
 import { send } from "./job-controls";
+import { DeleteButton, TaskTable, taskPath, tasksPath } from "./job-tasks";
 
-const MAX_FAILED_TASKS = 20;
+/** The number of tasks of each state in the list of all states. */
+const TASKS_PER_STATE = 5;
+const TASKS_PER_PAGE = 20;
 
-function Body({ task }: { task: Task }) {
-  if (task.body !== undefined) return <pre class="value">{task.body}</pre>;
-  return <span class="muted">{task.bodyBytes === undefined ? "None" : `${task.bodyBytes} bytes; showing it needs the role write`}</span>;
+const STATES = { "": "All states", running: "Running", failed: "Failed", waiting: "Waiting" };
+
+const BACKLOG: ChartSpec<QueueValues> = {
+  title: "Backlog",
+  format: count,
+  isCount: true,
+  series: [
+    { label: "Waiting", tone: "info", value: ({ waiting }) => waiting },
+    { label: "Running", tone: "good", value: ({ running }) => running },
+    { label: "Failed", tone: "bad", value: ({ failed }) => failed },
+  ],
+};
+
+const ATTEMPTS: ChartSpec<QueueValues> = {
+  title: "Rate",
+  format: rate,
+  series: [
+    { label: "Succeeded", tone: "good", value: ({ successRate }) => successRate },
+    { label: "Failed", tone: "bad", value: ({ failureRate }) => failureRate },
+  ],
+};
+
+/** Polls the counters of a job's tasks. */
+export function useBacklog(job: string): TaskPage | undefined {
+  return useQuery<TaskPage>(withQuery(tasksPath(job), { limit: 0 })).data;
 }
 
-function FailedTasks({ page }: { page: TaskPage }) {
-  if (page.tasks.length === 0) return <Empty title="No failed tasks" />;
+function Charts({ backlog }: { backlog: TaskPage }) {
+  const [history, setHistory] = useState<QueueSample[]>([]);
+  useEffect(() => setHistory((earlier) => withSample(earlier, backlog, Date.now())), [backlog]);
 
   return (
-    <Table columns={["Failed task", "#Attempts", "Cause", "Body", "#Actions"]}>
-      {page.tasks.map((task) => (
-        <tr key={task.run}>
-          <th scope="row" class="wrap">
-            {task.id ?? `Run ${task.run}`}
-          </th>
-          <td class="number">{task.attempts}</td>
-          <td class="wrap">{task.detail}</td>
-          <td>
-            <Body task={task} />
-          </td>
-          <td class="number">
-            <ActionButton label="Retry" onAction={() => send({ again: task.run }, `Retrying run ${task.run}.`)} />
-          </td>
-        </tr>
-      ))}
-    </Table>
+    <div class="grid">
+      <Chart spec={BACKLOG} history={history} />
+      <Chart spec={ATTEMPTS} history={history} />
+    </div>
   );
+}
+
+/** The first tasks of each state. The running ones come first, and no backlog hides the failed ones. */
+function AllStates({ job }: { job: string }) {
+  const useFirst = (state: keyof TaskCounts) => useQuery<TaskPage>(withQuery(tasksPath(job), { state, limit: TASKS_PER_STATE }));
+  const running = useFirst("running");
+  const failed = useFirst("failed");
+  const waiting = useFirst("waiting");
+
+  // A task can change its state between the responses.
+  const pages = [running.data, failed.data, waiting.data];
+  const tasks = [...new Map(pages.flatMap((page) => page?.tasks ?? []).map((task) => [task.run, task])).values()];
+  const isPartial = pages.some((page) => page?.next !== undefined);
+
+  return (
+    <Loaded query={waiting}>
+      {() => (
+        <>
+          <TaskTable job={job} tasks={tasks} />
+          {isPartial && <footer class="muted">These are the first tasks of each state. Choose a state to see all of them.</footer>}
+        </>
+      )}
+    </Loaded>
+  );
+}
+
+function OneState({ job, state }: { job: string; state: string }) {
+  const query = useQuery<TaskPage>(withQuery(tasksPath(job), { state, from: useNumberParam("after"), limit: TASKS_PER_PAGE }));
+
+  return (
+    <Loaded query={query}>
+      {({ tasks, next }) => (
+        <>
+          <TaskTable job={job} tasks={tasks} />
+          <Continuation param="after" next={next} label="Next" />
+        </>
+      )}
+    </Loaded>
+  );
+}
+
+function FoundTask({ job, id }: { job: string; id: string }) {
+  const query = useQuery<Task>(taskPath(job, id));
+
+  if (query.error?.status === 404) {
+    return <Empty title="No such task">Enter a whole ID, or the run number of a task without one. An ID is remembered for a day after its task.</Empty>;
+  }
+  return <Loaded query={query}>{(task) => <TaskTable job={job} tasks={[task]} />}</Loaded>;
 }
 
 function summary({ counts, oldestDue }: TaskPage): string {
   const oldest = oldestDue ? ` · the oldest was due ${relativeTime(Date.parse(oldestDue))}` : "";
-  return `${counts.waiting} waiting · ${counts.running} running · ${counts.failed} failed${oldest}`;
+  return `${count(counts.waiting)} waiting · ${count(counts.running)} running · ${count(counts.failed)} failed${oldest}`;
 }
 
-export function Queue({ job }: { job: string }) {
-  const query = useQuery<TaskPage>(withQuery(`jobs/${encodeURIComponent(job)}/tasks`, { state: "failed", limit: MAX_FAILED_TASKS }));
-  const controls = query.data && (
+export function Queue({ job, backlog }: { job: string; backlog: TaskPage }) {
+  const id = useParam("q");
+  const state = useParam("state");
+  const { failed } = backlog.counts;
+
+  const controls = (
     <>
-      <span>{summary(query.data)}</span>
+      <span>{summary(backlog)}</span>
       <ActionButton label="Retry all" onAction={() => send({ retryTasks: job }, `Retrying the tasks of ${job}.`)} />
+      {failed > 0 && <DeleteButton label="Delete failed" subject={plural(failed, "failed task")} onDelete={() => send({ purgeTasks: job }, `Deleted the failed tasks of ${job}.`)} />}
     </>
   );
 
   return (
-    <Card title="Queue" aside={controls}>
-      <Loaded query={query}>{(page) => <FailedTasks page={page} />}</Loaded>
-    </Card>
+    <>
+      <Charts backlog={backlog} />
+      <Card title="Queue" aside={controls}>
+        <div class="row">
+          <SearchBox label="Find a task by its ID" />
+          <Choice param="state" label="State of the tasks" options={STATES} />
+        </div>
+        {id && <FoundTask job={job} id={id} />}
+        {!id && (state ? <OneState job={job} state={state} /> : <AllStates job={job} />)}
+      </Card>
+    </>
   );
 }

@@ -1,7 +1,7 @@
 // One job: its graph, its runs, and the output of the selected run.
 
 import { Fragment } from "preact";
-import { useQuery } from "../api/poll";
+import { type Query, useQuery } from "../api/poll";
 import type { JobGraph, JobPage, Run } from "../api/types";
 import { Card, Empty, Loaded, Notice, PageHeader, Pager, Table, Time } from "../components/basics";
 import { Graph, type GraphNode } from "../components/graph";
@@ -10,7 +10,7 @@ import { representative, runDurationMs, runTone, stateLabel, wholeRuns } from ".
 import { Link, navigate, urlWith, useNumberParam, viewUrl, withQuery } from "../router";
 import { JobActions, JobState, RunActions, RunState, triggerOf } from "./job-controls";
 import { Output } from "./job-output";
-import { Queue } from "./job-queue";
+import { Queue, useBacklog } from "./job-queue";
 
 const RUNS_PER_PAGE = 10;
 const MAX_RUNS = 500;
@@ -90,30 +90,48 @@ function Variables({ title, variables }: { title: string; variables?: Record<str
   );
 }
 
+/** The runs of a job. Those of a queue leave out its backlog, which would hide all others. */
+function useHistory(job: string, isQueue: boolean): Query<{ runs: Run[] }> {
+  const newest = useQuery<{ runs: Run[] }>(withQuery("jobs/runs", { job, limit: MAX_RUNS }), LIVE);
+  const succeeded = useQuery<{ runs: Run[] }>(isQueue ? withQuery("jobs/runs", { job, state: "Succeeded", limit: RUNS_PER_PAGE }) : undefined);
+  if (!isQueue || !newest.data) return newest;
+
+  const started = newest.data.runs.filter((run) => run.cause !== "task" || run.state !== "Waiting");
+  const byNumber = new Map([...started, ...(succeeded.data?.runs ?? [])].map((run) => [run.run, run]));
+  const runs = [...byNumber.values()];
+  runs.sort((a, b) => b.run - a.run);
+  return { ...newest, data: { runs } };
+}
+
 export function JobDetails({ name }: { name: string }) {
   const jobs = useQuery<Pick<JobPage, "jobs" | "stale">>(withQuery("jobs", { job: name }));
-  const history = useQuery<{ runs: Run[] }>(withQuery("jobs/runs", { job: name, limit: MAX_RUNS }), LIVE);
+  const job = jobs.data?.jobs[0];
+  const backlog = useBacklog(name);
+  const isQueue = job?.tasks !== undefined || backlog?.attempts !== undefined;
+
+  const history = useHistory(name, isQueue);
   const wanted = useNumberParam("run");
-  const selected = history.data?.runs.find((run) => wanted === 0 || run.run === wanted);
+  const task = useQuery<{ runs: Run[] }>(isQueue && wanted ? withQuery("jobs/runs", { job: name, run: wanted }) : undefined, LIVE);
+  const selected = [...(history.data?.runs ?? []), ...(task.data?.runs ?? [])].find((run) => wanted === 0 || run.run === wanted);
+
   const title = (
     <>
       <Link to={viewUrl("jobs")}>Jobs</Link> <span class="muted">/</span> {name}
     </>
   );
-  const job = jobs.data?.jobs[0];
   const facts = job && [triggerOf(job), job.schedule && job.timeZone, job.next && `next run ${relativeTime(Date.parse(job.next))}`];
   return (
     <>
       <PageHeader title={title} subtitle={facts?.filter(Boolean).join(" · ")}>
         {job && <JobState job={job} />}
-        {job && <JobActions job={job} onRun={(run) => navigate(urlWith({ run, offset: undefined }))} />}
+        {job && <JobActions job={job} isQueue={isQueue} onRun={(run) => navigate(urlWith({ run, offset: undefined }))} />}
       </PageHeader>
       <Loaded query={jobs}>
         {({ stale }) => (
           <>
             {stale && <Notice tone="warn">{stale}</Notice>}
             {job?.reason && <Notice tone="warn">{job.reason}</Notice>}
-            {job?.tasks && <Queue job={name} />}
+            {isQueue && backlog && <Queue key={name} job={name} backlog={backlog} />}
             <Steps job={name} run={wanted || selected?.run} />
             <div class="grid top">
               <Card title="Runs">

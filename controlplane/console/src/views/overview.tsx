@@ -50,6 +50,8 @@ const CHARTS: ChartSpec[] = [
   },
 ];
 
+const withCode = (text: string) => text.split("`").map((part, n) => (n % 2 === 1 ? <code key={n}>{part}</code> : part));
+
 function Problems({ problems }: { problems: Problem[] }) {
   const [showsAll, setShowsAll] = useState(false);
   if (problems.length === 0) return <Notice tone="good">Everything is healthy.</Notice>;
@@ -62,8 +64,8 @@ function Problems({ problems }: { problems: Problem[] }) {
         return (
           <Notice key={index} tone={severity === "critical" ? "bad" : "warn"}>
             <span>
-              <strong>{subject}:</strong> {cause}
-              <small class="muted">{remedy.split("`").map((part, n) => (n % 2 === 1 ? <code key={n}>{part}</code> : part))}</small>
+              <strong>{subject}:</strong> {withCode(cause)}
+              <small class="muted">{withCode(remedy)}</small>
             </span>
             {link && <Link to={link}>Details</Link>}
           </Notice>

@@ -78,6 +78,17 @@ function BackendCells({ backend, share, page }: { backend: Backend; share?: numb
   );
 }
 
+function WithoutBackend({ job }: { job?: string }) {
+  if (!job) return <td colSpan={3} class="muted">No backend</td>;
+  return (
+    <td colSpan={3}>
+      <span>
+        Tasks of <Link to={viewUrl(`jobs/${shortName(job)}`)}>{shortName(job)}</Link>
+      </span>
+    </td>
+  );
+}
+
 function RouteRows({ route, page }: { route: Route; page: RoutePage }) {
   const { backends } = route;
   const totalWeight = sum(backends, (backend) => backend.weight) || 1;
@@ -94,7 +105,7 @@ function RouteRows({ route, page }: { route: Route; page: RoutePage }) {
         <td rowSpan={rowSpan}>
           <Match route={route} />
         </td>
-        {first ?? <td colSpan={3} class="muted">No backend</td>}
+        {first ?? <WithoutBackend job={route.job} />}
         <td rowSpan={rowSpan}>
           {route.limits.length === 0 && UNKNOWN}
           {route.limits.map((limit) => (
