@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use net::runtime::{random, start_runtime};
 use raft::peer::{Authority, Endpoint, Identity, NodeKey, Service, Services, serve};
-use raft::{Group, Settings, StateMachine};
+use raft::{Group, Settings, SnapshotWriter, StateMachine};
 use tokio::runtime::Handle;
 
 /// The `tracing` target of this module. It must stay stable, because users' log filters and JSON
@@ -31,8 +31,8 @@ impl StateMachine for Count {
         Vec::new()
     }
 
-    fn snapshot(&self) -> Box<dyn FnOnce() -> Vec<u8> + Send> {
-        Box::new(Vec::new)
+    fn snapshot(&self) -> SnapshotWriter {
+        Box::new(|_| Ok(()))
     }
 
     fn restore(&mut self, _: &[u8]) -> Result<(), String> {

@@ -42,5 +42,6 @@ apiVersion: corelane.dev/v1
 kind: ScheduledJob
 metadata: {name: welcome-mail}
 spec:
+  maxActiveRuns: 4
   queue: {rate: 6, period: 1m}
   http: {method: POST, url: 'http://JOB_SERVER/steps/welcome-mail'}

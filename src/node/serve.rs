@@ -199,10 +199,13 @@ impl StartingNode {
 
     /// Begins to accept upgrades, and completes the one that has started this process.
     fn take_over(&mut self, inherited: &mut Inheritance) -> Result<(), String> {
-        let DataPlane { shards, limits, served, .. } = &mut self.data;
+        let DataPlane { shards, limits, served, tasks, .. } = &mut self.data;
 
         // Before the node is announced, since this needs a thread.
         self.requests.watch(shards)?;
+        if let Some(socket) = inherited.task_socket.take() {
+            tasks.serve_predecessor(socket.into());
+        }
         inherited.take_over(shards, &self.mesh, &self.control.orders, limits, served);
         Ok(())
     }
@@ -224,6 +227,7 @@ impl StartingNode {
             replication: data.replication,
             limits: data.limits,
             jobs: data.jobs,
+            tasks: data.tasks,
             plane: control.plane,
             admin: control.admin,
             orders: control.orders,

@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
 
 use super::api::JobRequest;
 use super::queues::api::{TaskAction, TaskFilter, TaskRequest};
@@ -147,3 +149,26 @@ impl JobError {
 
 /// The response to a [`SchedulerCall`], as JSON.
 pub(super) type Reply = Result<serde_json::Value, JobError>;
+
+/// The sender of a call that the scheduler has not begun. If this is dropped, the sender knows that
+/// the call had no effect, and so can send it to the next scheduler.
+pub(super) struct Caller {
+    reply: oneshot::Sender<Reply>,
+    has_begun: Arc<AtomicBool>,
+}
+
+impl Caller {
+    pub(super) fn new(reply: oneshot::Sender<Reply>, has_begun: Arc<AtomicBool>) -> Self {
+        Self { reply, has_begun }
+    }
+
+    pub(super) fn has_left(&self) -> bool {
+        self.reply.is_closed()
+    }
+
+    /// Marks the call as begun, and returns the channel for its response.
+    pub(super) fn begin(self) -> oneshot::Sender<Reply> {
+        self.has_begun.store(true, Ordering::Release);
+        self.reply
+    }
+}

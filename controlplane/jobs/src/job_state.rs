@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{OnceCell, Semaphore, oneshot};
 use tokio::time::{Instant, sleep};
 
-use super::calls::{JobError, Reply, SchedulerCall};
+use super::calls::{Caller, JobError, Reply, SchedulerCall};
 use super::idle_peers::IdlePeers;
 use super::light::Relay;
 use super::outbox::Outboxes;
@@ -26,7 +26,7 @@ use super::protocol::{ASK, OUTPUT, OutputRequest, ProtocolError};
 use super::queued_heartbeats::QueuedHeartbeats;
 use super::replication::member::Member;
 use super::results::{JobHealth, JobResults};
-use super::scheduler::{Counts, TaskMetrics};
+use super::scheduler::{Counts, QueueMetrics, TaskMetrics};
 use super::scheduler_thread::Input;
 use super::service::ServiceOptions;
 use super::state::{State, WorkerId};
@@ -83,6 +83,7 @@ pub(super) struct JobState {
     /// Whether the job documents are loaded. Calls can arrive earlier.
     has_started: AtomicBool,
     metrics: Mutex<JobMetrics>,
+    pub(super) queues: Mutex<Vec<QueueMetrics>>,
     pub(super) own_listeners: Arc<Mutex<OwnListeners>>,
     /// The paused jobs of a standalone node, kept outside the scheduler thread so that a backup
     /// works even if that thread is stuck.
@@ -131,6 +132,7 @@ impl JobState {
             idle_peers: Mutex::default(),
             has_started: AtomicBool::new(false),
             metrics: Mutex::default(),
+            queues: Mutex::default(),
             own_listeners: Arc::default(),
             paused: Mutex::default(),
             results: Mutex::default(),
@@ -211,6 +213,7 @@ impl JobState {
             self.show(JobMetrics::default());
             *lock(&self.results) = JobResults::default();
             lock(&self.blocked).clear();
+            lock(&self.queues).clear();
             *lock(&self.health) = JobHealth::default();
             self.set_failure(None);
         }
@@ -274,17 +277,23 @@ impl JobState {
         Some(Peer::new(member.endpoint.clone(), *node, address))
     }
 
-    /// Calls the scheduler thread on this node. Returns `None` if there is none, and an error if it
-    /// exits before it responds.
+    /// Calls the scheduler thread on this node. Returns `None` if there is none, or if it gives up
+    /// its role before it begins the call. Returns an error if it exits before it responds.
     async fn ask_here(&self, call: SchedulerCall) -> Option<Result<Reply, ()>> {
         let (reply, response) = oneshot::channel();
-        self.notify(Input::Ask(call, reply)).then_some(())?;
-        Some(tokio::select! {
+        let has_begun = Arc::<AtomicBool>::default();
+        self.notify(Input::Ask(call, Caller::new(reply, has_begun.clone()))).then_some(())?;
+
+        let response = tokio::select! {
             response = response => response.map_err(|_| ()),
             cause = self.stall() => Ok(Err(JobError::unavailable(format!(
                 "{cause}; a request to change something may still be carried out"
             )))),
-        })
+        };
+
+        let is_for_successor =
+            response.is_err() && !has_begun.load(Ordering::Acquire) && self.member.get().is_some();
+        (!is_for_successor).then_some(response)
     }
 
     /// Resolves, with the cause, once the job scheduler is stalled because this node cannot write

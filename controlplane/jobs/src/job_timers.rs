@@ -26,6 +26,12 @@ impl JobTimers {
         self.timers.insert((at, job.clone()));
     }
 
+    pub(crate) fn remove(&mut self, job: &str) {
+        if let Some((job, at)) = self.by_job.remove_entry(job) {
+            self.timers.remove(&(at, job));
+        }
+    }
+
     pub(crate) fn contains(&self, job: &str) -> bool {
         self.by_job.contains_key(job)
     }

@@ -20,6 +20,7 @@ mod import;
 mod job_record;
 mod job_state;
 mod job_timers;
+mod json_error;
 mod leases;
 mod light;
 mod local_copy;
@@ -56,6 +57,7 @@ pub use calls::JobError;
 pub use finished_spans::FinishedSpans;
 pub use import::{ImportOptions, ImportSource, Imported, import, import_all};
 pub use job_state::JobMetrics;
+pub use json_error::JsonError;
 pub use leases::{LeaseChanges, Leases};
 pub use light::{
     LightWorker, LightWorkerError, LightWorkerOptions, StopHandle, WorkerGateway, WorkerToken,
@@ -66,6 +68,7 @@ pub use notifications::{
 };
 pub use protocol::AttemptResult;
 pub use queries::JobQueries;
+pub use queues::AttemptCounts;
 pub use queues::api::{
     CreatedTask, TaskAction, TaskFilter, TaskGroup, TaskPage, TaskRequest, TaskStatus,
     UnknownTaskGroup,
@@ -79,9 +82,10 @@ pub use run_result::RunResult;
 pub use schedule_history::ScheduleHistory;
 pub use scheduler::{
     BackfillPlan, BackfillRange, Counts, Effect, EndedRun, JobCursor, JobSearch, JobStatus,
-    Lateness, Launch, Offer, ParameterError, PipelineStatus, PoolStatus, RequestError, Rerun,
-    RestoredTasks, RunFilter, RunStatus, Scheduler, StepContext, TaskCounts, TaskMetrics,
-    TaskRestoreStep, UnknownJob, UnknownWorker, WorkerHello, WorkerStatus, WorkspaceUse,
+    Lateness, Launch, Offer, ParameterError, PipelineStatus, PoolStatus, QueueMetrics,
+    RequestError, Rerun, RestoredTasks, RunFilter, RunStatus, Scheduler, StepContext, TaskCounts,
+    TaskMetrics, TaskRestoreStep, UnknownJob, UnknownWorker, WorkerHello, WorkerStatus,
+    WorkspaceUse,
 };
 pub use secrets::SecretValues;
 pub use service::{JobService, Membership, ServiceOptions};

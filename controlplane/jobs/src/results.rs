@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::JobService;
 use super::job_state::{RETRY_DELAY, lock};
-use super::scheduler::Scheduler;
+use super::scheduler::{QueueMetrics, Scheduler};
 use super::state::{Ending, Phase, Run, RunId};
 
 /// Maximum number of jobs that have their own time series.
@@ -62,6 +62,8 @@ pub struct JobHealth {
     pub failed: BTreeMap<String, String>,
     /// The jobs whose unfinished tasks keep failing, or losing their workers.
     pub failing_tasks: BTreeMap<String, String>,
+    /// The jobs whose tasks are limited, since they have overloaded their handler.
+    pub overloaded: BTreeMap<String, String>,
     /// The jobs that have dropped a scheduled run for lack of capacity.
     pub dropped: BTreeMap<String, String>,
     /// The jobs that no worker can run.
@@ -100,6 +102,11 @@ impl JobService {
         let blocked = lock(&self.shared.blocked);
         let blocked = blocked.iter().take(max).map(|(job, cause)| (job.to_string(), cause.clone()));
         JobHealth { failed, blocked: blocked.collect(), loading, ..published }
+    }
+
+    /// The tasks of each queue. Only the scheduler's node has them.
+    pub fn queue_metrics(&self) -> Vec<QueueMetrics> {
+        lock(&self.shared.queues).clone()
     }
 
     /// The run results of each job, including jobs that have never run. Only the scheduler's node has

@@ -10,7 +10,7 @@ use jiff::{SignedDuration, Timestamp};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::api::JobRequest;
-use super::calls::{AttemptList, JobError, Reply, SchedulerCall};
+use super::calls::{AttemptList, Caller, JobError, Reply, SchedulerCall};
 use super::committer::{Committer, PendingReply, Round};
 use super::job_state::{JobMetrics, JobState, lock};
 use super::notifications::Notifier;
@@ -65,7 +65,7 @@ pub(super) enum Input {
         _queued: QueuedHeartbeat,
     },
     /// A query or request, with the channel for its response.
-    Ask(SchedulerCall, oneshot::Sender<Reply>),
+    Ask(SchedulerCall, Caller),
     /// A notification was delivered or abandoned.
     Notified(u64),
     /// Stops the thread.
@@ -92,7 +92,7 @@ pub(super) struct SchedulerThread<L> {
     replies: Vec<PendingReply>,
     /// API calls that a newly elected scheduler defers until the workers have sent their first
     /// heartbeats.
-    early: Vec<(SchedulerCall, oneshot::Sender<Reply>)>,
+    early: Vec<(SchedulerCall, Caller)>,
     /// Whether `early` has tasks that did not fit into the last commit.
     has_deferred_tasks: bool,
     listings: Vec<Listing>,
@@ -146,6 +146,10 @@ impl<L: Log + 'static> SchedulerThread<L> {
             let Some(now) = self.checked_time() else { return Ok(End::Lost) };
             let round_start = Instant::now();
             let is_ending = self.shared.is_ending();
+            if is_ending && !self.replies.is_empty() {
+                // These callers could not tell whether their requests have survived the transfer.
+                self.commit()?;
+            }
             if is_ending && self.committer.hand_over()? {
                 return Ok(End::Lost);
             }
@@ -241,7 +245,7 @@ impl<L: Log + 'static> SchedulerThread<L> {
     fn answer_early(&mut self, now: Timestamp) {
         self.has_deferred_tasks = false;
         // These clients have gone, or got an error because the scheduler is stalled.
-        self.early.retain(|(_, reply)| !reply.is_closed());
+        self.early.retain(|(_, reply)| !reply.has_left());
         let is_early =
             || self.began.elapsed() < SETTLED && self.scheduler.reachable() < self.shared.nodes();
         if !self.scheduler.has_workers() && is_early() {
@@ -261,6 +265,8 @@ impl<L: Log + 'static> SchedulerThread<L> {
                 self.early.push((call, reply));
                 continue;
             }
+
+            let reply = reply.begin();
             if matches!(call, SchedulerCall::Jobs) {
                 self.listings.push(Listing::new(reply));
                 continue;
@@ -319,6 +325,7 @@ impl<L: Log + 'static> SchedulerThread<L> {
         if self.waiting.1.elapsed() >= WAITING_INTERVAL {
             self.waiting = (self.scheduler.waiting_for_workers(), Instant::now());
             self.tasks = self.scheduler.task_metrics();
+            *lock(&self.shared.queues) = self.scheduler.queue_metrics();
             let silent_workers = self.sessions.silent_workers();
             *lock(&self.shared.health) = JobHealth { silent_workers, ..self.scheduler.health() };
         }

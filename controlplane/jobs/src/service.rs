@@ -228,20 +228,12 @@ impl JobService {
 
     /// Shuts down. Waits for running attempts while `may_wait` returns true, and kills the rest.
     pub fn close(&self, may_wait: impl Fn() -> bool) {
+        self.wait_for_runs(may_wait);
+
         let Threads { scheduler, worker, .. } = std::mem::take(&mut *lock(&self.threads));
-        if let Some(worker) = worker {
-            let running = worker.running();
-            if running > 0 && may_wait() {
-                tracing::info!(
-                    "runs of jobs under way: {running}; waiting for them until --drain-timeout"
-                );
-            }
-            while worker.running() > 0 && may_wait() {
-                std::thread::sleep(Duration::from_millis(20));
-            }
-            // The worker reports its killed attempts, so that they restart elsewhere.
-            drop(worker);
-        }
+        // The worker reports its killed attempts, so that they restart elsewhere.
+        drop(worker);
+
         self.ending.soon.store(true, Ordering::Release);
         self.shared.notify(Input::Close);
         let Some(thread) = scheduler else { return };
@@ -252,6 +244,22 @@ impl JobService {
         self.ending.now.store(true, Ordering::Release);
         if thread.join().is_err() {
             tracing::error!("the thread that schedules jobs has failed");
+        }
+    }
+
+    /// The first step of [`Self::close`]: waits for the attempts of this node's worker while
+    /// `may_wait` is true. The scheduler still takes requests.
+    pub fn wait_for_runs(&self, may_wait: impl Fn() -> bool) {
+        let running = || lock(&self.threads).worker.as_ref().map_or(0, |worker| worker.running());
+
+        if running() > 0 && may_wait() {
+            tracing::info!(
+                "runs of jobs under way: {}; waiting for them until --drain-timeout",
+                running()
+            );
+        }
+        while running() > 0 && may_wait() {
+            std::thread::sleep(Duration::from_millis(20));
         }
     }
 

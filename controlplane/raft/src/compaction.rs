@@ -10,8 +10,8 @@ use super::machine::Machine;
 use super::network::Raft;
 use crate::NodeId;
 
-/// Log size that triggers a snapshot. A larger snapshot raises the limit to about its own size, so
-/// that it is not rewritten constantly.
+/// Log size that triggers a snapshot. A larger snapshot raises the limit to about half its size, so
+/// that it is not rewritten constantly. The log is in memory beside the state.
 pub(super) const MAX_BYTES: usize = 32 << 20;
 /// Log bytes retained after a snapshot, for followers that lag slightly.
 const KEPT_BYTES: usize = 8 << 20;
@@ -59,7 +59,7 @@ pub(super) async fn compact_log(raft: Raft, log: LogStore, machine: Machine, nod
 /// depends on the node's ID: otherwise all would be slowed by their snapshots at the same time.
 fn log_limit(snapshot_bytes: usize, node: NodeId) -> usize {
     let reduction = snapshot_bytes / 16 * (node % 5) as usize;
-    (snapshot_bytes - reduction).max(MAX_BYTES)
+    ((snapshot_bytes - reduction) / 2).max(MAX_BYTES)
 }
 
 /// Waits until the log exceeds its limit, or is large and idle.

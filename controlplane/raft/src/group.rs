@@ -225,7 +225,7 @@ impl Group {
     /// See [`ProposeError`].
     pub fn propose(&self, command: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, ProposeError>> {
         Box::pin(async move {
-            let written = self.raft.client_write(Command(command)).await;
+            let written = self.raft.client_write(Command(command.into())).await;
             written.map(|written| written.data.0).map_err(refused)
         })
     }

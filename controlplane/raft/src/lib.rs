@@ -29,7 +29,7 @@ mod types;
 mod wire;
 
 pub use group::{Group, GroupStatus, IsRemoved, ProposeError, Settings, replay};
-pub use machine::StateMachine;
+pub use machine::{SnapshotWriter, StateMachine};
 pub use types::NodeId;
 #[doc(hidden)]
 pub use wire::check_round_trips;

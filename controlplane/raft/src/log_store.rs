@@ -18,6 +18,9 @@ use super::log_file::{Done, Journal, Kind, Record};
 use super::types::{Entry, LogId, TypeConfig, Vote};
 use super::wire::Wire;
 
+/// Size from which a message to a follower takes no further entry. Both sides copy a message.
+const MAX_MESSAGE_BYTES: usize = 2 << 20;
+
 #[derive(Default)]
 struct Memory {
     vote: Option<Vote>,
@@ -163,6 +166,21 @@ impl RaftLogReader<TypeConfig> for LogStore {
         range: R,
     ) -> io::Result<Vec<Entry>> {
         Ok(self.memory().entries.range(range).map(|(_, entry)| entry.clone()).collect())
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        let memory = self.memory();
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+
+        for (_, entry) in memory.entries.range(start..end.max(start)) {
+            if bytes >= MAX_MESSAGE_BYTES {
+                break;
+            }
+            bytes += size(entry);
+            entries.push(entry.clone());
+        }
+        Ok(entries)
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {

@@ -23,6 +23,10 @@ const LONG_COMMAND: usize = 64 << 10;
 /// not delay commits. On a contended core the thread still gets a tenth.
 const SNAPSHOT_NICE: i32 = 10;
 
+/// Serializes a captured state straight to its file, so that a large one is not in memory twice. It
+/// is called again after a failed write.
+pub type SnapshotWriter = Box<dyn Fn(&mut dyn io::Write) -> io::Result<()> + Send>;
+
 /// The state machine of a Raft group. It must be deterministic: no clock, randomness or file
 /// access.
 pub trait StateMachine: Send + 'static {
@@ -30,7 +34,7 @@ pub trait StateMachine: Send + 'static {
     fn apply(&mut self, command: &[u8]) -> Vec<u8>;
 
     /// Captures the current state. The returned closure serializes it later, on another thread.
-    fn snapshot(&self) -> Box<dyn FnOnce() -> Vec<u8> + Send>;
+    fn snapshot(&self) -> SnapshotWriter;
 
     /// Replaces the state with a snapshot.
     ///
@@ -94,18 +98,27 @@ impl Machine {
         SnapshotHandle { meta, snapshot: SnapshotData::Stored(self.file.clone()) }
     }
 
-    /// Stores a snapshot unless a newer one is stored. Blocks until the disk accepts it.
+    /// Stores a snapshot that is in memory; see [`Self::save_with`].
     pub(super) fn save(&self, snapshot: &Snapshot) {
+        self.save_with(&snapshot.meta, |to| to.write_all(&snapshot.snapshot));
+    }
+
+    /// Stores a snapshot unless a newer one is stored. Blocks until the disk accepts it.
+    fn save_with(
+        &self,
+        meta: &SnapshotMeta,
+        write_state: impl Fn(&mut dyn io::Write) -> io::Result<()>,
+    ) {
         let write = |to: &mut dyn io::Write| {
-            to.write_all(&snapshot.meta.to_bytes())?;
-            to.write_all(&snapshot.snapshot)
+            to.write_all(&meta.to_bytes())?;
+            write_state(to)
         };
         self.health.retry(&self.file.display().to_string(), || {
             let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
             let saved = self.saved().as_ref().and_then(|meta| meta.last_log_id);
-            if saved <= snapshot.meta.last_log_id && !self.is_closed.load(Ordering::Acquire) {
+            if saved <= meta.last_log_id && !self.is_closed.load(Ordering::Acquire) {
                 stored_file::prepare_with(&self.file, FILE, write)?.commit()?;
-                *self.saved() = Some(snapshot.meta.clone());
+                *self.saved() = Some(meta.clone());
             }
             Ok(())
         });
@@ -174,9 +187,8 @@ impl RaftSnapshotBuilder<TypeConfig> for Machine {
         let build = move || {
             // The nice value is per thread and cannot be lowered again, so a pool thread won't do.
             let _ = rustix::process::nice(SNAPSHOT_NICE);
-            let snapshot = Snapshot { meta, snapshot: write() };
-            machine.save(&snapshot);
-            machine.handle(snapshot.meta)
+            machine.save_with(&meta, write);
+            machine.handle(meta)
         };
         let (sender, built) = tokio::sync::oneshot::channel();
         std::thread::Builder::new()

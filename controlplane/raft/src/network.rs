@@ -201,7 +201,14 @@ impl RaftNetworkV2<TypeConfig> for Member {
 
 fn encode_snapshot(vote: Vote, handle: SnapshotHandle) -> io::Result<Vec<u8>> {
     let snapshot = snapshot::load(handle)?;
-    Ok([vote.to_bytes(), snapshot.meta.to_bytes(), snapshot.snapshot].concat())
+    let head = [vote.to_bytes(), snapshot.meta.to_bytes()].concat();
+
+    // In place, since a copy would double the memory.
+    let mut body = snapshot.snapshot;
+    body.reserve_exact(head.len());
+    body.extend_from_slice(&head);
+    body.rotate_right(head.len());
+    Ok(body)
 }
 
 fn decode_snapshot(body: Vec<u8>) -> Option<(Vote, SnapshotHandle)> {

@@ -14,7 +14,7 @@ mod groups;
 
 use super::log_file::{self, Kind, Record};
 use super::log_store::LogStore;
-use super::machine::{Machine, StateMachine};
+use super::machine::{Machine, SnapshotWriter, StateMachine};
 use super::types::TypeConfig;
 
 /// A temporary directory that is removed on drop.
@@ -46,9 +46,9 @@ impl StateMachine for Memory {
         command.to_vec()
     }
 
-    fn snapshot(&self) -> Box<dyn FnOnce() -> Vec<u8> + Send> {
+    fn snapshot(&self) -> SnapshotWriter {
         let all = self.0.clone();
-        Box::new(move || all)
+        Box::new(move |to| to.write_all(&all))
     }
 
     fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {

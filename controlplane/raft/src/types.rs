@@ -1,15 +1,17 @@
 //! The openraft type configuration. Commands and responses are opaque bytes for the state machine.
 
 use std::fmt;
+use std::sync::Arc;
 
 use openraft::type_config::alias;
 
 /// The ID of a node in its cluster, from 1. IDs are never reused.
 pub type NodeId = u64;
 
-/// An encoded command for the state machine.
+/// An encoded command for the state machine. The log, the state machine and the messages to each
+/// follower share its bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Command(pub(crate) Vec<u8>);
+pub(crate) struct Command(pub(crate) Arc<Vec<u8>>);
 
 /// The state machine's encoded response to a command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

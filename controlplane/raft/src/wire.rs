@@ -153,10 +153,10 @@ impl Wire for String {
 
 impl Wire for Command {
     fn put(&self, out: &mut Vec<u8>) {
-        self.0.put(out);
+        Vec::<u8>::put(&self.0, out);
     }
     fn take(bytes: &mut &[u8]) -> Option<Self> {
-        Wire::take(bytes).map(Self)
+        Vec::<u8>::take(bytes).map(|command| Self(command.into()))
     }
 }
 

@@ -148,7 +148,8 @@ fn reject_beyond_enqueue(request: &Request) -> Option<(StatusCode, &'static str)
 fn reject_beyond_tasks(request: &Request) -> Option<(StatusCode, &'static str)> {
     let path = request.uri().path();
     let is_allowed = HEALTH.contains(&path) || super::tasks::is_route(path);
-    let message = "this user may only use the routes /api/v1/jobs/NAME/tasks";
+    let message = "this user may only use the routes /api/v1/jobs/NAME/tasks, as `corelane job enqueue \
+        JOB` and `corelane job tasks JOB ID` do";
     (!is_allowed).then_some((StatusCode::FORBIDDEN, message))
 }
 

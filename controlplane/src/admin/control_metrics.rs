@@ -1,5 +1,7 @@
 //! Metrics of the control plane: Raft groups, background tasks, and the results of each job.
 
+use jobs::{AttemptCounts, QueueMetrics, TaskCounts};
+
 use super::exposition::Page;
 use crate::service::{ControlPlane, GroupHealth};
 
@@ -65,5 +67,32 @@ pub(super) fn render(control: &ControlPlane) -> String {
     for (job, result) in &results {
         page.sample("", &[("job_name", job)], result.failures);
     }
+    show_queues(&mut page, &control.jobs().queue_metrics());
     page.finish()
+}
+
+fn show_queues(page: &mut Page, queues: &[QueueMetrics]) {
+    let help = "Waiting, running and failed tasks of each job. At most 1,000 jobs.";
+    page.family("corelane_queue_tasks", "gauge", help);
+    for queue in queues {
+        let TaskCounts { waiting, running, failed } = queue.counts;
+        for (state, count) in [("waiting", waiting), ("running", running), ("failed", failed)] {
+            page.sample("", &[("job_name", &queue.job), ("state", state)], count);
+        }
+    }
+
+    let help = "How long the oldest waiting task of the same jobs has been due.";
+    page.family("corelane_queue_oldest_age_seconds", "gauge", help);
+    for queue in queues {
+        page.sample("", &[("job_name", &queue.job)], queue.oldest_age.as_secs_f64());
+    }
+
+    let help = "Attempts of their tasks that have succeeded or failed.";
+    page.family("corelane_queue_attempts_total", "counter", help);
+    for queue in queues {
+        let AttemptCounts { succeeded, failed } = queue.attempts;
+        for (result, count) in [("succeeded", succeeded), ("failed", failed)] {
+            page.sample("", &[("job_name", &queue.job), ("result", result)], count);
+        }
+    }
 }

@@ -4,16 +4,18 @@ use std::sync::Arc;
 
 use axum::body::Bytes;
 use axum::extract::rejection::BytesRejection;
-use axum::extract::{DefaultBodyLimit, Query, RawQuery, State};
+use axum::extract::{DefaultBodyLimit, FromRequestParts, Query, RawQuery, State};
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Extension, Router};
 use jobs::{
     BackfillPlan, BackfillRange, JobError, JobList, JobQueries, JobRejection, JobRequest,
-    JobResponse, JobService, MAX_TASK_REQUEST_BYTES, OutputPart, PoolList, RunFilter, RunId,
-    RunList, RunStatus, Submitted, TaskAction, TaskRequest, WorkerList,
+    JobResponse, JobService, JsonError, MAX_TASK_REQUEST_BYTES, OutputPart, PoolList, RunFilter,
+    RunId, RunList, RunStatus, Submitted, TaskAction, TaskRequest, WorkerList,
 };
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::routes::{Parameter, Routes};
@@ -60,6 +62,20 @@ struct OutputQuery {
     attempt: Option<u32>,
     #[serde(default)]
     from: u64,
+}
+
+/// Like [`Query`], but rejects invalid parameters in JSON.
+struct JobsQuery<T>(T);
+
+impl<T: DeserializeOwned, S: Sync> FromRequestParts<S> for JobsQuery<T> {
+    type Rejection = Response;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Response> {
+        match Query::try_from_uri(&parts.uri) {
+            Ok(Query(query)) => Ok(Self(query)),
+            Err(error) => Err(rejection(StatusCode::BAD_REQUEST, error.body_text())),
+        }
+    }
 }
 
 struct Api {
@@ -142,7 +158,7 @@ pub(super) fn bad_request(message: String) -> JobError {
     JobError { status: StatusCode::BAD_REQUEST.as_u16(), message }
 }
 
-async fn list(State(api): State<Arc<Api>>, Query(query): Query<JobQuery>) -> Response {
+async fn list(State(api): State<Arc<Api>>, JobsQuery(query): JobsQuery<JobQuery>) -> Response {
     let token_file = api.token.as_ref().map(|token| token.file().display().to_string());
     let list = JobList { token_file, ..JobList::default() };
     let page = match query {
@@ -168,7 +184,7 @@ async fn list(State(api): State<Arc<Api>>, Query(query): Query<JobQuery>) -> Res
 async fn runs(
     State(api): State<Arc<Api>>,
     Extension(visitor): Extension<Visitor>,
-    Query(query): Query<RunQuery>,
+    JobsQuery(query): JobsQuery<RunQuery>,
 ) -> Response {
     let RunQuery { job, run, graph, state, before, limit } = query;
     if run.or(graph).or(before).is_none() && state.is_none() && limit.is_none() {
@@ -209,7 +225,7 @@ async fn body_of_failed_task(jobs: &JobQueries, run: &RunStatus) -> Option<Strin
 
 async fn plan_backfill(
     State(api): State<Arc<Api>>,
-    Query(range): Query<BackfillRange>,
+    JobsQuery(range): JobsQuery<BackfillRange>,
 ) -> Response {
     answered(api.jobs.plan_backfill(range).await)
 }
@@ -222,7 +238,7 @@ async fn workers(State(api): State<Arc<Api>>) -> Response {
     answered(api.jobs.workers().await.map(|workers| WorkerList { workers }))
 }
 
-async fn output(State(api): State<Arc<Api>>, Query(query): Query<OutputQuery>) -> Response {
+async fn output(State(api): State<Arc<Api>>, JobsQuery(query): JobsQuery<OutputQuery>) -> Response {
     answered(api.jobs.output_part(RunId(query.run), query.attempt, query.from).await)
 }
 
@@ -330,8 +346,9 @@ fn read_request(
     visitor: &Visitor,
 ) -> Result<(JobRequest, Option<String>), JobError> {
     let body = read_body(body)?;
-    let request =
-        serde_json::from_slice(&body).map_err(|error| bad_request(format!("the body: {error}")))?;
+    let request = serde_json::from_slice(&body).map_err(|error| {
+        bad_request(format!("the body: {}", JsonError::locate::<JobRequest>(&body, error)))
+    })?;
     if let Some(allowed) = &visitor.enqueue_jobs {
         let is_allowed =
             |job: &str| allowed.iter().any(|it| it == job.strip_prefix("default/").unwrap_or(job));

@@ -61,6 +61,9 @@ pub struct Route {
     pub limits: Vec<String>,
     /// Destinations of matching requests.
     pub backends: Vec<Backend>,
+    /// `namespace/name` of the job for which an Enqueue filter stores the requests as tasks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub job: Option<String>,
 }
 
 /// A header or query parameter to match.

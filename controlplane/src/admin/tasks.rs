@@ -12,8 +12,8 @@ use axum::response::Response;
 use axum::routing::get;
 use axum::{Extension, Router};
 use jobs::{
-    CreatedTask, JobError, JobQueries, JobRequest, MAX_TASK_REQUEST_BYTES, NewTask, TaskAction,
-    TaskFilter, TaskPage, TaskRequest, TaskStatus,
+    CreatedTask, JobError, JobQueries, JobRequest, JsonError, MAX_TASK_REQUEST_BYTES, NewTask,
+    TaskAction, TaskFilter, TaskPage, TaskRequest, TaskStatus,
 };
 use serde::Deserialize;
 
@@ -175,8 +175,11 @@ async fn create(
 }
 
 fn read_task(body: Result<Bytes, BytesRejection>) -> Result<NewTask, JobError> {
-    let task: NewTask = serde_json::from_slice(&read_body(body)?)
-        .map_err(|error| bad_request(format!("expected a task in JSON: {error}")))?;
+    let body = read_body(body)?;
+    let task: NewTask = serde_json::from_slice(&body).map_err(|error| {
+        let error = JsonError::locate::<NewTask>(&body, error);
+        bad_request(format!("expected a task in JSON: {error}"))
+    })?;
 
     jobs::check_tasks(std::slice::from_ref(&task), jiff::Timestamp::now())
         .map_err(|error| JobError { status: error.status(), message: error.to_string() })?;

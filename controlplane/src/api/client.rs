@@ -78,6 +78,20 @@ pub enum CallError {
     NoRoute(String),
 }
 
+impl CallError {
+    /// Whether the node does not know the client's token, or its role does not allow the request.
+    #[must_use]
+    pub fn is_denied(&self) -> bool {
+        matches!(self, Self::Refused(Rejection { status: 401 | 403, .. }))
+    }
+
+    /// Whether the client's role does not allow the request.
+    #[must_use]
+    pub fn is_forbidden(&self) -> bool {
+        matches!(self, Self::Refused(Rejection { status: 403, .. }))
+    }
+}
+
 impl fmt::Display for CallError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -185,6 +199,7 @@ impl Client {
             return Err(match serde_json::from_slice(&body) {
                 Ok(rejection) => CallError::Refused(Rejection {
                     is_final: status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS,
+                    status: status.as_u16(),
                     ..rejection
                 }),
                 Err(_) if status == StatusCode::NOT_FOUND => CallError::NoRoute(message),

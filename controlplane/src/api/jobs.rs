@@ -4,7 +4,10 @@ use std::path::Path;
 
 use hyper::Method;
 use hyper::body::Bytes;
-use jobs::{JobList, JobRequest, JobResponse, TaskAction, TaskGroup, TaskPage, TaskStatus};
+use jobs::{
+    CreatedTask, JobList, JobRequest, JobResponse, NewTask, TaskAction, TaskGroup, TaskPage,
+    TaskStatus,
+};
 use net::percent::encode;
 
 use crate::api::{CallError, Client, read_token};
@@ -37,6 +40,14 @@ pub fn request(client: &Client, request: &JobRequest) -> Result<JobResponse, Job
         return Err(JobRequestError::NoDataDirectory);
     }
     Ok(client.post_with(token_file, "/api/v1/jobs", request)?)
+}
+
+/// Adds one task through the route that the role `tasks` may use, with the configured token.
+///
+/// # Errors
+/// See [`CallError`].
+pub fn create_task(client: &Client, job: &str, task: &NewTask) -> Result<CreatedTask, CallError> {
+    client.post_with(None, &format!("/api/v1/jobs/{}/tasks", encode(job)), task)
 }
 
 /// Reads, retries or deletes the task with this ID or run number.

@@ -161,6 +161,9 @@ pub struct Rejection {
     /// Whether the client has received this with a status of 4xx other than 429, so that a retry cannot help.
     #[serde(skip)]
     pub is_final: bool,
+    /// The status with which the client has received this; 0 if the client itself has refused.
+    #[serde(skip)]
+    pub status: u16,
 }
 
 /// Wire form of a [`Diagnostic`].

@@ -59,6 +59,8 @@ pub struct NodeHealth {
     pub mismatched_limits: BTreeMap<String, Vec<String>>,
     /// The limits whose `chargeAfter` has recently found no number in a response, and has no default.
     pub uncharged_limits: Vec<String>,
+    /// The requests that Enqueue filters have recently rejected, by route and by reason.
+    pub rejected_webhooks: BTreeMap<String, BTreeMap<String, u64>>,
     /// What the node's host lacks; empty unless the caller has asked for it.
     pub host_warnings: Vec<HostWarning>,
 }

@@ -11,7 +11,7 @@ use documents::configuration::{
 };
 use net::acme::{AcmeChange, AcmeState};
 use raft::peer::Authority;
-use raft::{NodeId, StateMachine};
+use raft::{NodeId, SnapshotWriter, StateMachine};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -303,9 +303,9 @@ impl StateMachine for ConfigMachine {
         serde_json::to_vec(&response).unwrap_or_default()
     }
 
-    fn snapshot(&self) -> Box<dyn FnOnce() -> Vec<u8> + Send> {
+    fn snapshot(&self) -> SnapshotWriter {
         let state = self.state.clone();
-        Box::new(move || serde_json::to_vec(&state).unwrap_or_default())
+        Box::new(move |to| Ok(serde_json::to_writer(to, &state)?))
     }
 
     fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {

@@ -43,6 +43,8 @@ pub struct AuthInputs {
     pub key_stores: HashMap<Issuer, Arc<KeyStore>>,
     /// The keys of the Enqueue filters with a signature. Without its keys, a filter accepts nothing.
     pub signing_keys: SigningKeysByName,
+    /// The `queue.maxBodySize` of the jobs of Enqueue filters, by `namespace/name`.
+    pub task_body_limits: HashMap<String, usize>,
 }
 
 /// A text without the byte order mark that some editors write.

@@ -1,4 +1,5 @@
-//! Verifies the signatures of webhooks, in the formats of GitHub, Stripe and Standard Webhooks.
+//! Verifies the signatures of webhooks, in the formats of GitHub, Stripe and Standard Webhooks, or in
+//! a configured one.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -7,7 +8,7 @@ use std::sync::Arc;
 use aws_lc_rs::{constant_time, hmac};
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
-use routing::config::enqueue::SignatureScheme;
+use routing::config::enqueue::{HmacFormat, SignatureEncoding, SignatureScheme, SignedPart};
 
 /// Maximum number of entries in a Secret. Each one hashes the whole body.
 const MAX_KEYS: usize = 16;
@@ -19,7 +20,10 @@ pub type SigningKeysByName = HashMap<(String, SignatureScheme), Arc<SigningKeys>
 
 /// The keys in one Secret. Any of them may have signed a request, which allows rotation.
 #[derive(Default)]
-pub struct SigningKeys(Vec<hmac::Key>);
+pub struct SigningKeys {
+    keys: Vec<hmac::Key>,
+    has_padded_key: bool,
+}
 
 /// Why a Secret cannot verify signatures. The messages contain no key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -40,6 +44,8 @@ pub enum SigningKeyError {
 pub struct WebhookSignature {
     /// The signed text that precedes the body.
     prefix: Vec<u8>,
+    /// The signed text that follows the body.
+    suffix: Vec<u8>,
     /// The HMACs, of which one must be right.
     tags: Vec<Vec<u8>>,
 }
@@ -51,23 +57,35 @@ impl SigningKeys {
     /// For the first entry that is no key of this scheme.
     pub fn read(
         entries: &BTreeMap<String, Vec<u8>>,
-        scheme: SignatureScheme,
+        scheme: &SignatureScheme,
     ) -> Result<Self, SigningKeyError> {
         if !(1..=MAX_KEYS).contains(&entries.len()) {
             return Err(SigningKeyError::Count);
         }
 
         let keys = entries.iter().map(|(name, value)| read_key(name, value, scheme));
-        keys.collect::<Result<_, _>>().map(Self)
+        let mut values = entries.values().map(|value| without_line_break(value));
+
+        Ok(Self {
+            keys: keys.collect::<Result<_, _>>()?,
+            has_padded_key: values.any(|value| value.trim_ascii() != value),
+        })
+    }
+
+    /// Whether a key begins or ends with white space, which is rarely intended.
+    #[must_use]
+    pub fn has_padded_key(&self) -> bool {
+        self.has_padded_key
     }
 
     /// Whether one of the keys has signed `body`. Compares in constant time.
     #[must_use]
     pub fn verify(&self, signature: &WebhookSignature, body: &[u8]) -> bool {
-        self.0.iter().any(|key| {
+        self.keys.iter().any(|key| {
             let mut context = hmac::Context::with_key(key);
             context.update(&signature.prefix);
             context.update(body);
+            context.update(&signature.suffix);
 
             let expected = context.sign();
             let is_expected = |tag: &Vec<u8>| {
@@ -84,16 +102,22 @@ impl fmt::Debug for SigningKeys {
     }
 }
 
+fn without_line_break(value: &[u8]) -> &[u8] {
+    let value = value.strip_suffix(b"\n").unwrap_or(value);
+    value.strip_suffix(b"\r").unwrap_or(value)
+}
+
 fn read_key(
     name: &str,
     value: &[u8],
-    scheme: SignatureScheme,
+    scheme: &SignatureScheme,
 ) -> Result<hmac::Key, SigningKeyError> {
-    let value = value.strip_suffix(b"\n").unwrap_or(value);
-    let value = value.strip_suffix(b"\r").unwrap_or(value);
+    let value = without_line_break(value);
 
     let key = match scheme {
-        SignatureScheme::GitHub | SignatureScheme::Stripe => value.to_vec(),
+        SignatureScheme::GitHub | SignatureScheme::Stripe | SignatureScheme::Hmac(_) => {
+            value.to_vec()
+        }
         SignatureScheme::StandardWebhooks => {
             let letters = value.strip_prefix(b"whsec_").unwrap_or(value);
             let key = STANDARD.decode(letters).or_else(|_| STANDARD_NO_PAD.decode(letters));
@@ -111,7 +135,7 @@ impl WebhookSignature {
     /// Reads the signature of a request, whose headers `header` returns by their lowercase names.
     /// `None` if there is none, or if its time is too far from `now`, in Unix seconds.
     pub fn read<'a>(
-        scheme: SignatureScheme,
+        scheme: &SignatureScheme,
         header: impl Fn(&[u8]) -> Option<&'a [u8]>,
         now: u64,
     ) -> Option<Self> {
@@ -122,13 +146,13 @@ impl WebhookSignature {
         let signature = match scheme {
             SignatureScheme::GitHub => {
                 let digits = text(b"x-hub-signature-256")?.strip_prefix("sha256=")?;
-                Self { prefix: Vec::new(), tags: vec![hex::decode(digits).ok()?] }
+                Self { tags: vec![hex::decode(digits).ok()?], ..Self::default() }
             }
             SignatureScheme::Stripe => {
                 let items = text(b"stripe-signature")?.split(',').map(str::trim);
                 let time = items.clone().find_map(|it| it.strip_prefix("t=")).filter(is_recent)?;
                 let tags = items.filter_map(|it| hex::decode(it.strip_prefix("v1=")?).ok());
-                Self { prefix: format!("{time}.").into(), tags: tags.collect() }
+                Self { prefix: format!("{time}.").into(), tags: tags.collect(), ..Self::default() }
             }
             SignatureScheme::StandardWebhooks => {
                 // Svix, where the format comes from, still sends its own names.
@@ -138,10 +162,50 @@ impl WebhookSignature {
                 let items = text(b"webhook-signature").or_else(|| text(b"svix-signature"));
                 let items = items?.split(' ');
                 let tags = items.filter_map(|it| STANDARD.decode(it.strip_prefix("v1,")?).ok());
-                Self { prefix: format!("{id}.{time}.").into(), tags: tags.collect() }
+                Self {
+                    prefix: format!("{id}.{time}.").into(),
+                    tags: tags.collect(),
+                    ..Self::default()
+                }
+            }
+            SignatureScheme::Hmac(format) => {
+                if let Some(name) = &format.timestamp_header {
+                    text(name.as_bytes()).filter(is_recent)?;
+                }
+                Self::read_hmac(format, &header)?
             }
         };
         (!signature.tags.is_empty()).then_some(signature)
+    }
+
+    fn read_hmac<'a>(
+        format: &HmacFormat,
+        header: impl Fn(&[u8]) -> Option<&'a [u8]>,
+    ) -> Option<Self> {
+        let encoded = header(format.header.as_bytes())?.strip_prefix(format.prefix.as_bytes())?;
+        let tag = match format.encoding {
+            SignatureEncoding::Hex => hex::decode(encoded).ok()?,
+            SignatureEncoding::Base64 => {
+                STANDARD.decode(encoded).or_else(|_| STANDARD_NO_PAD.decode(encoded)).ok()?
+            }
+        };
+
+        let render = |parts: &[SignedPart]| {
+            let mut text = Vec::new();
+            for part in parts {
+                text.extend_from_slice(match part {
+                    SignedPart::Text(fixed) => fixed.as_bytes(),
+                    SignedPart::Header(name) => header(name.as_bytes())?,
+                });
+            }
+            Some(text)
+        };
+
+        Some(Self {
+            prefix: render(&format.before_body)?,
+            suffix: render(&format.after_body)?,
+            tags: vec![tag],
+        })
     }
 }
 
@@ -156,7 +220,7 @@ mod tests {
 
     fn keys(scheme: SignatureScheme, values: &[&str]) -> Result<SigningKeys, SigningKeyError> {
         let entries = values.iter().zip(0..).map(|(it, n)| (format!("k{n}"), it.as_bytes().into()));
-        SigningKeys::read(&entries.collect(), scheme)
+        SigningKeys::read(&entries.collect(), &scheme)
     }
 
     fn accepts(scheme: SignatureScheme, key: &str, headers: &[(&str, &str)], now: u64) -> bool {
@@ -164,9 +228,9 @@ mod tests {
             let found = headers.iter().find(|(own, _)| own.as_bytes() == name);
             found.map(|(_, value)| value.as_bytes())
         };
-        let keys = keys(scheme, &["b3RoZXI=", key]).unwrap();
+        let keys = keys(scheme.clone(), &["b3RoZXI=", key]).unwrap();
 
-        WebhookSignature::read(scheme, header, now).is_some_and(|signature| {
+        WebhookSignature::read(&scheme, header, now).is_some_and(|signature| {
             assert!(!keys.verify(&signature, b"another body"));
             keys.verify(&signature, BODY.as_bytes())
         })
@@ -216,6 +280,39 @@ mod tests {
         let svix =
             [("svix-id", "msg_1"), ("svix-timestamp", "1700000000"), ("svix-signature", tags)];
         assert!(accepts(StandardWebhooks, "whsec_c2VjcmV0", &svix, NOW));
+    }
+
+    #[test]
+    fn a_configured_format_signs_its_parts_in_order() {
+        // The signed text is that of Stripe's test.
+        let tag = "v0=af784f27423c462e20039559cd4264140f7b7ed4c9090e26fd663faa5eeb8dda";
+        let format = HmacFormat {
+            header: "signature".into(),
+            prefix: "v0=".into(),
+            encoding: SignatureEncoding::Hex,
+            timestamp_header: Some("time".into()),
+            before_body: vec![SignedPart::Header("time".into()), SignedPart::Text(".".into())],
+            after_body: Vec::new(),
+        };
+        let check = |format: &HmacFormat, headers: &[(&str, &str)], now| {
+            accepts(SignatureScheme::Hmac(format.clone()), "secret", headers, now)
+        };
+        let headers = [("signature", tag), ("time", "1700000000")];
+
+        assert!(check(&format, &headers, NOW));
+        assert!(!check(&format, &headers, NOW + 301));
+        assert!(!check(&format, &headers[..1], NOW));
+        assert!(!check(&format, &[("signature", &tag[3..]), headers[1]], NOW));
+
+        let after_body = vec![SignedPart::Text("x".into())];
+        assert!(!check(&HmacFormat { after_body, ..format }, &headers, NOW));
+    }
+
+    #[test]
+    fn white_space_around_a_key_is_noticed() {
+        let is_padded = |value| keys(GitHub, &["a", value]).unwrap().has_padded_key();
+
+        assert_eq!(["b\r\n", "b \n", " b"].map(is_padded), [false, true, true]);
     }
 
     #[test]

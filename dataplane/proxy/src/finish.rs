@@ -12,6 +12,7 @@ use crate::Context;
 
 impl HttpProxy {
     pub(super) fn respond_with_error(&mut self, id: ExchangeId, error: ProxyError) {
+        self.report_rejected_task(id, error);
         if self.cache_error(id, error) {
             return;
         }

@@ -222,7 +222,7 @@ impl HttpProxy {
                 return self.resumable.push(id, Wakeup::Delay(until));
             }
             Some(Wait::Commit(until)) if until <= self.now.mono => {
-                return self.conclude_task(id, Err(ProxyError::TasksUnavailable));
+                return self.commit_timed_out(id);
             }
             Some(Wait::Script(deadline)) if deadline <= self.now.mono => {
                 return self.resumable.push(id, Wakeup::Script);

@@ -1,15 +1,22 @@
 //! `corelane job enqueue`: hands over one task from flags, or many from a file or standard input.
 
+use std::collections::HashSet;
 use std::io::{self, Read};
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use jobs::{InvalidTask, JobRequest, MAX_TASK_REQUEST_BYTES, MAX_TASKS_PER_REQUEST, NewTask};
+use controlplane::api::jobs::{self as api, JobRequestError};
+use controlplane::api::{CallError, Client};
+use documents::schedule::QueuePolicy;
+use jobs::{
+    InvalidTask, JobRequest, JobResponse, JsonError, MAX_TASK_REQUEST_BYTES, MAX_TASKS_PER_REQUEST,
+    NewTask,
+};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use super::client;
 use super::commands::{Server, parameter};
+use super::tasks::one_line;
 use crate::cli::namespace::Namespace;
 use crate::stdout::print_text;
 
@@ -65,7 +72,7 @@ enum InputError {
     #[error("cannot read the tasks: {0}")]
     Io(#[from] io::Error),
     #[error("expected a task on each line, as in {{\"body\": \"hello\"}}: {0}")]
-    Json(#[from] serde_json::Error),
+    Json(#[from] JsonError),
     #[error("cannot read the tasks: {0}")]
     Encoding(String),
     #[error(
@@ -80,27 +87,116 @@ enum InputError {
     Invalid { number: usize, reason: InvalidTask },
 }
 
+#[derive(Debug, thiserror::Error)]
+enum SendError {
+    #[error(transparent)]
+    Request(#[from] JobRequestError),
+    #[error(transparent)]
+    Call(#[from] CallError),
+    #[error("{batch}\n{single}")]
+    BothForbidden { batch: CallError, single: CallError },
+}
+
+/// Sends tasks in batches, or one by one for the role `tasks`, which may not send batches.
+struct Sender {
+    client: Client,
+    job: String,
+    sends_batches: bool,
+}
+
+impl Sender {
+    /// Finds a body that is too large for the job, before an earlier batch is enqueued.
+    fn check_bodies(&self, tasks: &[NewTask]) -> Result<(), InputError> {
+        if tasks.len() <= 1 {
+            return Ok(());
+        }
+
+        // The role `enqueue` cannot read the limit, and so gets the default for a list of tasks.
+        let page = api::task_page(&self.client, &self.job, None, 0, 0).ok();
+        let own_limit = page.and_then(|page| page.max_body_bytes);
+        let limit = own_limit.unwrap_or(QueuePolicy::DEFAULT_BODY_LIMIT);
+
+        (1..).zip(tasks).try_for_each(|(number, task)| {
+            task.check_body(limit).map_err(|reason| InputError::Invalid { number, reason })
+        })
+    }
+
+    /// Sends as many of the first `tasks` as one request can have.
+    fn send(&mut self, tasks: &[NewTask]) -> Result<JobResponse, SendError> {
+        if !self.sends_batches {
+            return Ok(self.send_one(&tasks[0])?);
+        }
+
+        let batch = tasks[..batch_len(tasks)].into();
+        let request = JobRequest::Enqueue { job: self.job.clone(), tasks: batch };
+        let batch = match api::request(&self.client, &request) {
+            Err(JobRequestError::Call(error)) if error.is_forbidden() => error,
+            result => return Ok(result?),
+        };
+
+        self.sends_batches = false;
+        self.send_one(&tasks[0]).map_err(|single| match single.is_forbidden() {
+            true if single.to_string() != batch.to_string() => {
+                SendError::BothForbidden { batch, single }
+            }
+            _ => single.into(),
+        })
+    }
+
+    fn send_one(&self, task: &NewTask) -> Result<JobResponse, CallError> {
+        let created = api::create_task(&self.client, &self.job, task)?;
+
+        let duplicates = Vec::from_iter(created.duplicate.then_some(created.run));
+        Ok(JobResponse { runs: vec![created.run], duplicates, note: None })
+    }
+}
+
 /// Enqueues the tasks, and prints their numbers in order.
 pub(super) fn run(options: EnqueueOptions) -> Result<(), String> {
     let EnqueueOptions { job, task, file, namespace, server } = options;
     let job = namespace.qualify(&job)?;
     let tasks = tasks(task, file.as_deref()).map_err(|error| error.to_string())?;
-    let (client, mut rest) = (server.client()?, &tasks[..]);
-    while !rest.is_empty() {
-        let (batch, later) = rest.split_at(batch_len(rest));
-        let request = JobRequest::Enqueue { job: job.clone(), tasks: batch.into() };
-        let response =
-            client::request(&client, &request).map_err(|error| match tasks.len() - rest.len() {
-                0 => error,
-                done => format!(
-                    "{error}\nonly the first {done} of {} tasks are known to be enqueued",
-                    tasks.len()
-                ),
-            })?;
+
+    let mut sender = Sender { client: server.client()?, job, sends_batches: true };
+    sender.check_bodies(&tasks).map_err(|error| error.to_string())?;
+
+    let mut done = 0;
+    let mut repeated_ids = Vec::new();
+    while done < tasks.len() {
+        let response = sender.send(&tasks[done..]).map_err(|error| match done {
+            0 => error.to_string(),
+            _ => format!(
+                "{error}\nonly the first {done} of {} tasks are known to be enqueued",
+                tasks.len()
+            ),
+        })?;
         print_text(&response.runs.iter().map(|run| format!("run {run}\n")).collect::<String>())?;
-        rest = later;
+
+        // `duplicates` lacks the IDs that are repeated within one request.
+        let mut known: HashSet<u64> = response.duplicates.into_iter().collect();
+        let sent = response.runs.iter().zip(&tasks[done..]);
+        let repeated = sent.filter(|(run, _)| !known.insert(**run));
+        repeated_ids.extend(repeated.filter_map(|(_, task)| task.id.as_deref()));
+        done += response.runs.len().max(1);
     }
+
+    report_repeated_ids(&sender.job, &repeated_ids);
     Ok(())
+}
+
+fn report_repeated_ids(job: &str, ids: &[&str]) {
+    let Some(first) = ids.first().copied().map(one_line) else { return };
+
+    let skipped = match ids.len() {
+        1 => format!("the ID '{first}' is a duplicate, so its task was not added"),
+        count => {
+            format!("{count} IDs such as '{first}' are duplicates, so their tasks were not added")
+        }
+    };
+    eprintln!(
+        "corelane: note: {skipped}. `corelane job tasks {job} ID` shows the earlier task, and \
+         `corelane job purge {job} ID` frees its ID"
+    );
 }
 
 fn tasks(flags: TaskFlags, file: Option<&Path>) -> Result<Vec<NewTask>, InputError> {
@@ -164,11 +260,16 @@ fn is_input_redirected() -> bool {
 }
 
 /// Parses a sequence of JSON objects, or one array.
-fn parse(input: &str) -> serde_json::Result<Vec<NewTask>> {
-    match input.trim_start().starts_with('[') {
-        true => serde_json::from_str(input),
-        false => serde_json::Deserializer::from_str(input).into_iter().collect(),
+fn parse(input: &str) -> Result<Vec<NewTask>, JsonError> {
+    let bytes = input.as_bytes();
+    if input.trim_start().starts_with('[') {
+        let tasks = serde_json::from_str(input);
+        return tasks.map_err(|error| JsonError::locate::<Vec<NewTask>>(bytes, error));
     }
+
+    let mut stream = serde_json::Deserializer::from_str(input).into_iter();
+    let tasks: Result<Vec<NewTask>, _> = stream.by_ref().collect();
+    tasks.map_err(|error| JsonError::locate::<NewTask>(&bytes[stream.byte_offset()..], error))
 }
 
 fn add_defaults(task: &mut NewTask, defaults: &NewTask) {

@@ -15,6 +15,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Waits for the end of the pipeline to which a run belongs, or of the run if it belongs to none.
 pub(super) fn wait(run: u64, client: &Client) -> Result<(), Failure> {
+    // Unlike an outage, a missing right is not worth waiting for.
+    if let Err(error) = client.get::<RunList>(&format!("/api/v1/jobs/runs?run={run}"))
+        && error.is_denied()
+    {
+        return Err(Failure::without_result(error.to_string()));
+    }
+
     let mut first = run;
     loop {
         let status =

@@ -115,10 +115,15 @@ impl Jobs {
     }
 
     /// Stops starting job runs, and gives running jobs the same time to finish as at shutdown.
-    pub(crate) fn close_for_upgrade(&self) {
+    pub(crate) fn drain_for_upgrade(&self) {
         let since = *self.ending.get_or_init(Instant::now);
         let is_forced = || self.node.iter().any(|shard| shard.run_state() == RunState::Stop);
-        self.service.close(|| !is_forced() && since.elapsed() < self.timeout);
+        self.service.wait_for_runs(|| !is_forced() && since.elapsed() < self.timeout);
+    }
+
+    /// Kills the jobs that [`Self::drain_for_upgrade`] has left, and stops the scheduler.
+    pub(crate) fn close_for_upgrade(&self) {
+        self.service.close(|| false);
     }
 
     /// Waits up to the drain timeout for running jobs, then kills them. Call after the shards stop.

@@ -22,5 +22,6 @@ pub(crate) fn inputs(
         secrets: sources.secrets.clone(),
         key_stores,
         signing_keys: sources.signing_keys.clone(),
+        task_body_limits: sources.task_body_limits.clone(),
     }
 }

@@ -4,19 +4,19 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
 
 use base::time::Nanos;
 use driver::{EventFd, Waker, clock};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use jobs::{JobError, JobQueries, MAX_TASKS_PER_REQUEST, NewTask, RunId, TaskRejection};
+use jobs::{MAX_TASKS_PER_REQUEST, NewTask, TaskRejection};
 use proxy::ProxyError;
-use proxy::enqueue::{BridgePort, FilterId, Submission, TaskOutcome, Ticket};
+use proxy::enqueue::{Accepted, BridgePort, FilterId, Submission, TaskOutcome, Ticket};
 use tokio::io::unix::AsyncFd;
 
-use super::signature_log::SignatureLog;
-use super::task::new_task;
+use super::destination::{Destination, Runs};
+use super::rejections::Rejections;
+use super::task::{Verified, verify};
 use super::turns::Turns;
 
 /// Maximum number of uncommitted batches of one job.
@@ -25,6 +25,8 @@ const MAX_BATCHES_IN_FLIGHT: usize = 4;
 const MAX_BATCH_BYTES: usize = 256 << 10;
 /// What a submission counts in its filter's turn beside its body.
 const OVERHEAD_BYTES: usize = 1 << 10;
+/// As many as the ring of one shard holds.
+const REJECTIONS_PER_ROUND: usize = 1_024;
 const WARNING_INTERVAL: Nanos = Nanos(10 * Nanos::SECOND.0);
 
 /// The bridge's access to one shard.
@@ -59,14 +61,14 @@ struct Batch {
 struct BatchResult {
     job: Arc<str>,
     clients: Vec<Client>,
-    runs: Result<Vec<Result<RunId, TaskRejection>>, JobError>,
+    runs: Runs,
 }
 
 pub(super) struct Bridge {
-    jobs: JobQueries,
+    destination: Destination,
     shards: Vec<Shard>,
     unverified: Turns<FilterId, (Client, Submission)>,
-    signature_log: SignatureLog,
+    rejections: Rejections,
     backlogs: HashMap<Arc<str>, Backlog>,
     next_warning: Nanos,
 }
@@ -83,12 +85,16 @@ impl Shard {
 }
 
 impl Bridge {
-    pub(super) fn new(jobs: JobQueries, shards: Vec<Shard>) -> Self {
+    pub(super) fn new(
+        destination: Destination,
+        rejections: Rejections,
+        shards: Vec<Shard>,
+    ) -> Self {
         Self {
-            jobs,
+            destination,
             shards,
             unverified: Turns::new(),
-            signature_log: SignatureLog::default(),
+            rejections,
             backlogs: HashMap::new(),
             next_warning: Nanos(0),
         }
@@ -114,7 +120,9 @@ impl Bridge {
             if !self.unverified.is_empty() {
                 doorbell.get_ref().ring();
             }
-            in_flight.extend(self.take_batches().into_iter().map(|it| it.send(self.jobs.clone())));
+            in_flight.extend(
+                self.take_batches().into_iter().map(|it| it.send(self.destination.clone())),
+            );
 
             for shard in self.shards.iter_mut().filter(|shard| shard.has_outcomes) {
                 shard.has_outcomes = false;
@@ -123,9 +131,16 @@ impl Bridge {
         }
     }
 
-    /// Takes the new submissions of all shards. Each shard limits its submissions without an outcome.
+    /// Takes the new submissions and rejections of all shards. Each shard limits its submissions
+    /// without an outcome.
     fn receive(&mut self) {
+        let now = clock::monotonic();
+
         for (index, shard) in self.shards.iter_mut().enumerate() {
+            // The bound keeps a flood of rejections from holding up the submissions.
+            let rejections = std::iter::from_fn(|| shard.port.next_rejection());
+            rejections.take(REJECTIONS_PER_ROUND).for_each(|it| self.rejections.record(&it, now));
+
             while let Some(submission) = shard.port.receive() {
                 let bytes = OVERHEAD_BYTES + submission.body.len();
                 let client = Client {
@@ -140,21 +155,18 @@ impl Bridge {
 
     /// Verifies one turn's submissions of each filter, and queues their tasks.
     fn verify_round(&mut self) {
-        let now = clock::monotonic();
-
         for (client, submission) in self.unverified.take_round() {
-            let plan = submission.plan.clone();
-            match new_task(submission) {
-                Ok(task) => {
-                    let backlog = self.backlogs.entry(plan.job.clone()).or_default();
-                    backlog.unsent.push_back((client, task));
+            let job = submission.plan.job.clone();
+            let shard = &mut self.shards[client.shard];
+
+            match verify(submission) {
+                Ok(Verified::Task(task)) => {
+                    self.backlogs.entry(job).or_default().unsent.push_back((client, task));
                 }
-                Err(error) => {
-                    if matches!(error, ProxyError::BadSignature) {
-                        self.signature_log.record(&plan, now);
-                    }
-                    self.shards[client.shard].reply(client.ticket, Err(error));
+                Ok(Verified::Challenge(text)) => {
+                    shard.reply(client.ticket, Ok(Accepted::Challenge(text)));
                 }
+                Err(error) => shard.reply(client.ticket, Err(error)),
             }
         }
     }
@@ -162,11 +174,13 @@ impl Bridge {
     /// Takes as many batches as may be sent now.
     fn take_batches(&mut self) -> Vec<Batch> {
         let now = clock::monotonic();
+        let extension = self.destination.extension.deadline();
+        let has_expired = |client: &Client| client.deadline.max(extension) <= now;
         let mut batches = Vec::new();
 
         self.backlogs.retain(|job, backlog| {
             // These clients have got their 503, so their tasks are better not stored.
-            while backlog.unsent.front().is_some_and(|(client, _)| client.deadline <= now)
+            while backlog.unsent.front().is_some_and(|(client, _)| has_expired(client))
                 && let Some((client, _)) = backlog.unsent.pop_front()
             {
                 self.shards[client.shard].reply(client.ticket, Err(ProxyError::TasksUnavailable));
@@ -190,7 +204,7 @@ impl Bridge {
         let mut runs = runs.unwrap_or_default().into_iter();
         for client in clients {
             let outcome = match runs.next() {
-                Some(Ok(run)) => Ok(run.0),
+                Some(Ok(run)) => Ok(Accepted::Task(run.0)),
                 Some(Err(TaskRejection::Full)) => Err(ProxyError::TasksFull),
                 Some(Err(TaskRejection::Invalid)) => Err(ProxyError::BadTaskValue),
                 Some(Err(TaskRejection::Closed(reason))) => {
@@ -235,13 +249,11 @@ impl Backlog {
 
 impl Batch {
     /// Waits for the commit as long as one of the clients does.
-    async fn send(self, jobs: JobQueries) -> BatchResult {
+    async fn send(self, destination: Destination) -> BatchResult {
         let Self { job, clients, tasks } = self;
         let deadline = clients.iter().map(|client| client.deadline).max().unwrap_or_default();
-        let timeout = Duration::from_nanos(deadline.since(clock::monotonic()).0);
 
-        let runs = tokio::time::timeout(timeout, jobs.enqueue_each(job.to_string(), tasks)).await;
-        let late = |_| Err(JobError::unavailable("no commit in time; see `corelane status`"));
-        BatchResult { job, clients, runs: runs.unwrap_or_else(late) }
+        let runs = destination.enqueue(&job, tasks, deadline).await;
+        BatchResult { job, clients, runs }
     }
 }

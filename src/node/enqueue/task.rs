@@ -8,8 +8,18 @@ use routing::config::enqueue::IdSource;
 
 use super::id::{json_field, task_id};
 
-/// The task of a submission, or the error that its client gets.
-pub(super) fn new_task(submission: Submission) -> Result<NewTask, ProxyError> {
+/// The `type` of the request with which Slack tests an endpoint.
+const URL_VERIFICATION: &str = "url_verification";
+
+/// The meaning of a valid submission.
+pub(super) enum Verified {
+    Task(NewTask),
+    /// The sender tests the endpoint, and expects this text as the response.
+    Challenge(String),
+}
+
+/// Checks a submission. An error is the one that its client gets.
+pub(super) fn verify(submission: Submission) -> Result<Verified, ProxyError> {
     if !submission.is_authentic() {
         return Err(ProxyError::BadSignature);
     }
@@ -17,6 +27,12 @@ pub(super) fn new_task(submission: Submission) -> Result<NewTask, ProxyError> {
     let Submission { plan, consumer, id, headers, parameters, body, .. } = submission;
     let settings = &plan.settings;
     let body = String::from_utf8(body).map_err(|_| ProxyError::BodyNotText)?;
+
+    if settings.signature.as_ref().is_some_and(|signature| signature.answers_challenge)
+        && let Some(text) = slack_challenge(&body)
+    {
+        return Ok(Verified::Challenge(text));
+    }
 
     let id = settings.id.as_ref().map(|source| {
         let own = match source {
@@ -37,8 +53,16 @@ pub(super) fn new_task(submission: Submission) -> Result<NewTask, ProxyError> {
     }
 
     match task.check(Timestamp::now()) {
-        Ok(_) => Ok(task),
+        Ok(_) => Ok(Verified::Task(task)),
         Err(InvalidTask::HeadersTooLarge) => Err(ProxyError::TaskHeadersTooLarge),
         Err(_) => Err(ProxyError::BadTaskValue),
     }
+}
+
+fn slack_challenge(body: &str) -> Option<String> {
+    let field = |name: &str| json_field(body, &[name.into()]);
+
+    // The search spares ordinary events a further pass of the parser.
+    let is_test = body.contains(URL_VERIFICATION) && field("type")? == URL_VERIFICATION;
+    is_test.then(|| field("challenge")).flatten()
 }

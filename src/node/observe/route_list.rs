@@ -105,6 +105,7 @@ fn routes<'a>(served: &ActiveConfig, rows: impl Iterator<Item = RouteRow<'a>>) -
             rule: rule.name().to_owned(),
             limits: rule.limits().map(|limit| config.limit(limit).name().to_owned()).collect(),
             backends: rule.weights().map(|(weight, id)| backend(served, weight, id)).collect(),
+            job: served.enqueue_job(row.rule).map(str::to_owned),
         }
     };
     let each = |row: RouteRow<'_>| match listeners.get(&row.port) {

@@ -29,6 +29,7 @@ use store::persistence::{LoadProgress, Persistence};
 
 use crate::node::cluster::limits::mismatched_limits;
 use crate::node::config::reload::ConfigStats;
+use crate::node::enqueue::Rejections;
 use crate::node::observe::budgets::BudgetMeter;
 use crate::node::observe::host::HostCheck;
 use crate::node::observe::recorder::{Recorder, SAMPLE_INTERVAL, Sample, Totals};
@@ -69,6 +70,7 @@ pub(crate) struct NodeStatsSource {
     clusters: ClusterLinks,
     budgets: BudgetMeter,
     crashes: RecentCrashes,
+    rejected_webhooks: Rejections,
 }
 
 impl std::fmt::Debug for NodeStatsSource {
@@ -105,6 +107,7 @@ impl NodeStatsSource {
             clusters: node.limits.clusters().clone(),
             budgets: node.budgets.clone(),
             crashes: node.crashes.clone(),
+            rejected_webhooks: node.tasks.rejections.clone(),
         });
         let recorded = source.clone();
         std::thread::Builder::new().name("recorder".into()).spawn(move || recorded.record())?;
@@ -282,6 +285,7 @@ impl StatsSource for NodeStatsSource {
                 .take(MAX_NAMED)
                 .collect(),
             uncharged_limits: self.uncharged_limits(),
+            rejected_webhooks: self.rejected_webhooks.recent(MAX_NAMED, driver::clock::monotonic()),
             host_warnings: Vec::new(),
         }
     }

@@ -116,6 +116,8 @@ pub(super) enum Message {
     EvictionState,
     /// Passes a socket over which one shard of the old process sends the commands of Lua filters.
     Filters,
+    /// Passes the socket over which the old process sends the tasks of Enqueue filters.
+    Tasks,
     /// The old process's final message, which carries its state and starts the new process.
     Start(Offer),
     /// The old process's first message, if the check has shown that the new one understands it.

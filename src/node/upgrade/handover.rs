@@ -2,6 +2,7 @@
 //! order.
 
 use std::fs::File;
+use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -27,6 +28,7 @@ use super::successor::{Launch, MemoryFiles, Successor, memory_file};
 use super::{NodeFlags, StartError, UpgradeError};
 use crate::node::cluster::mesh::MeshInbox;
 use crate::node::cluster::scheduler::Jobs;
+use crate::node::enqueue::TaskBridge;
 use crate::node::signals::Orders;
 use crate::node::startup::eviction_state;
 use crate::node::startup::shard_threads::ShardThreads;
@@ -47,6 +49,7 @@ pub(crate) struct RunningNode {
     pub(crate) limits: Arc<LimitService>,
     pub(crate) mesh: Arc<MeshInbox>,
     pub(crate) jobs: Jobs,
+    pub(crate) tasks: Arc<TaskBridge>,
     pub(crate) plane: Arc<ControlPlane>,
     pub(crate) admin: AdminHandle,
     pub(crate) orders: Orders,
@@ -149,6 +152,7 @@ impl RunningNode {
     ) -> Result<u32, UpgradeError> {
         let quotas = Arc::new(memory_file("quotas")?);
         let issuer_keys = Some(super::issuer_keys::export(self.served.subscribe().get())?);
+        let (task_socket, offered_task_socket) = UnixStream::pair()?;
         let mut files = MemoryFiles {
             keys: self.create_key_files()?,
             quotas: Some(quotas.clone()),
@@ -156,9 +160,12 @@ impl RunningNode {
             invalidations: Some(self.shards.handles[0].response_cache.export_invalidations()?),
             eviction_state: self.export_eviction_state(),
             filters: super::filter_sockets::FilterSockets::new(self.shards.handles.len())?,
+            tasks: Some(offered_task_socket),
         };
 
         // From here on, this process cannot take its keys back.
+        self.jobs.drain_for_upgrade();
+        let held_tasks = self.tasks.hold_for_upgrade();
         self.jobs.close_for_upgrade();
         self.wait_for_scripts(None);
         self.plane.step_down();
@@ -193,6 +200,11 @@ impl RunningNode {
         };
         if let Ok((pid, _)) = &outcome {
             files.filters.connect(&self.shards.handles);
+            // Closing the offered end tells the bridge if the new process has not taken it.
+            files.tasks = None;
+            if let Some(tasks) = held_tasks {
+                tasks.forward_to(task_socket);
+            }
             self.retire(*pid);
         }
         for (shard, waker) in self.shards.handles.iter().zip(&self.shards.wakers) {

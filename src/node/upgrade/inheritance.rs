@@ -58,6 +58,8 @@ pub(crate) struct Inheritance {
     eviction_state: Option<File>,
     /// The sockets over which the previous process sends the commands of its Lua filters.
     filter_sockets: Vec<OwnedFd>,
+    /// The socket over which the previous process sends the tasks of its Enqueue filters.
+    pub(crate) task_socket: Option<OwnedFd>,
     /// The keys that this process has loaded while the previous one served.
     preload: Option<Preload>,
 }
@@ -82,6 +84,7 @@ impl Inheritance {
                 (Message::Invalidations, Some(fd)) => inherited.invalidations = Some(fd.into()),
                 (Message::EvictionState, Some(fd)) => inherited.eviction_state = Some(fd.into()),
                 (Message::Filters, Some(fd)) => inherited.filter_sockets.push(fd),
+                (Message::Tasks, Some(fd)) => inherited.task_socket = Some(fd),
                 (
                     Message::Listener { .. }
                     | Message::Keys

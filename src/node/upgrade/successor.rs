@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -60,6 +61,8 @@ pub(super) struct MemoryFiles {
     pub(super) invalidations: Option<File>,
     pub(super) eviction_state: Option<File>,
     pub(super) filters: super::filter_sockets::FilterSockets,
+    /// The new process's end of the socket for the tasks of Enqueue filters.
+    pub(super) tasks: Option<UnixStream>,
 }
 
 pub(super) fn memory_file(name: &str) -> io::Result<File> {
@@ -124,6 +127,9 @@ impl Launch<'_> {
         }
         for socket in &self.files.filters.offered {
             channel.send(&Message::Filters, Some(socket.as_fd()))?;
+        }
+        if let Some(socket) = &self.files.tasks {
+            channel.send(&Message::Tasks, Some(socket.as_fd()))?;
         }
         for file in &self.files.keys {
             channel.send(&Message::Keys, Some(file.as_fd()))?;

@@ -80,3 +80,39 @@ fn an_application_creates_reads_retries_and_deletes_its_tasks() {
     must(node.admin, &["job", "purge", "mail", "order/7 ä"]);
     assert_eq!(shop("POST jobs/mail/tasks", task).1, json!({"run": 2, "duplicate": false}));
 }
+
+#[test]
+fn commands_name_a_duplicate_a_missing_right_and_a_wrong_field() {
+    let dir = Folder::new();
+    std::fs::write(dir.path("access"), ACCESS).expect("a file");
+    let node = start(&dir, "a", &["--admin-access", &dir.path("access").display().to_string()]);
+    apply(node.admin, &command("mail", "", "true"));
+
+    let shop = |request: &str, body: &str| call(&node, "secret", request, body);
+    let job = |args: &[&str], input: &str| {
+        let args = [&["job"], args, &["--token", "secret"]].concat();
+        support::commands::run_with(node.admin, &args, input)
+    };
+    eventually("the job is there", SOON, || shop("GET jobs/mail/tasks", "").0 == 200);
+
+    let enqueued = job(&["enqueue", "mail", "-f", "-"], r#"{"id": "a"} {"id": "b"} {"id": "a"}"#);
+    assert!(enqueued.good && enqueued.out == "run 1\nrun 2\nrun 1\n", "{enqueued:?}");
+    assert!(enqueued.err.contains("the ID 'a' is a duplicate"), "{enqueued:?}");
+
+    for (args, input, expected) in [
+        (&["enqueue", "other", "--body", "a"][..], "", "may only use the tasks of mail"),
+        (&["enqueue", "mail", "-f", "-"], r#"{} {"delay": 5}"#, "delay: invalid type"),
+        (&["wait", "1"], "", "may only use the routes"),
+    ] {
+        let failed = job(args, input);
+        assert!(!failed.good && failed.err.contains(expected), "{failed:?}");
+        assert!(!failed.err.contains("waiting for the node"), "{failed:?}");
+    }
+
+    let (status, rejection) = shop("POST jobs/mail/tasks", r#"{"body": {}}"#);
+    assert!(status == 400 && rejection.to_string().contains("body: invalid type"), "{rejection}");
+    for path in ["jobs?limit=a", "jobs/runs?run=a", "jobs/output", "jobs/backfill"] {
+        let (status, rejection) = call(&node, "", &format!("GET {path}"), "");
+        assert!(status == 400 && rejection["message"].is_string(), "{path}: {rejection}");
+    }
+}

@@ -259,6 +259,76 @@ fn bad_requests_store_nothing() {
 }
 
 #[test]
+fn a_job_raises_the_limit_of_bodies_and_status_reports_rejections() {
+    let dir = Folder::new();
+    let handler = Handler::start();
+    let node = start(&dir, "a", &[]);
+    apply(node.admin, &(route(&[("/id", "id: '${header:Key}'")]) + &handler.job("")));
+    eventually("the route is there", SOON, || post(&node, "/id", "", b"").status == 400);
+
+    let body = vec![b'x'; 300_000];
+    let mut client = HttpClient::connect(node.http[0]);
+    client.send("POST /id HTTP/1.1\r\nHost: a\r\nContent-Length: 300000\r\n\r\n");
+    assert_eq!(client.response().status, 413);
+    eventually("the status has the rejection", SOON, || {
+        http::get(node.admin, "/api/v1/status?problems=true")
+            .2
+            .contains("1 with 413 body_too_large")
+    });
+
+    apply(node.admin, &handler.job("queue: {maxBodySize: 1mb}"));
+    eventually("the body is stored", SOON, || {
+        let Ok(mut client) = HttpClient::try_connect(node.http[0]) else { return false };
+        client.try_send(&request("/id", "Key: 1\r\n", &body)).is_ok()
+            && client.try_answer(false).is_ok_and(|response| response.status == 202)
+    });
+    eventually("it is delivered", SOON, || {
+        handler.deliveries().first().is_some_and(|delivery| delivery.body.as_bytes() == body)
+    });
+}
+
+#[test]
+#[ignore = "ci: needs OpenSSL"]
+fn shopify_slack_and_a_configured_format_are_verified() {
+    let dir = Folder::new();
+    let handler = Handler::start();
+    let node = start(&dir, "a", &[]);
+
+    let signed = |scheme| format!("signature: {{scheme: {scheme}, secretRef: {{name: keys}}}}");
+    let own = "HMAC, header: X-Sig, prefix: 'v1 ', signedText: '${body}.${header:X-Id}'";
+    let rules =
+        [("/shopify", &*signed("Shopify")), ("/slack", &*signed("Slack")), ("/own", &*signed(own))];
+    apply(node.admin, &(route(&rules) + &handler.job("") + &secret("keys", &json!({"a": "key"}))));
+    eventually("the route is there", SOON, || post(&node, "/own", "", b"").status == 401);
+
+    let hmac = |text: &str| {
+        let mut openssl = Command::new("openssl");
+        openssl.args(["dgst", "-sha256", "-r", "-hmac", "key"]).arg(dir.write("text", text));
+        tools::must(&mut openssl, SOON)[..64].to_owned()
+    };
+    let slack = |body: &str, age_seconds: u64| {
+        let time = std::time::UNIX_EPOCH.elapsed().expect("a time").as_secs() - age_seconds;
+        let tag = hmac(&format!("v0:{time}:{body}"));
+        format!("X-Slack-Request-Timestamp: {time}\r\nX-Slack-Signature: v0={tag}\r\n")
+    };
+
+    let challenge = r#"{"type": "url_verification", "challenge": "3eZbrw"}"#;
+    let response = post(&node, "/slack", &slack(challenge, 0), challenge.as_bytes());
+    assert_eq!((response.status, &*response.text()), (200, "3eZbrw"));
+    assert_eq!(post(&node, "/slack", &slack(challenge, 400), challenge.as_bytes()).status, 401);
+
+    // From `printf {} | openssl dgst -sha256 -hmac key -binary | base64`.
+    let shopify = "X-Shopify-Hmac-Sha256: p3dyTZQ+tI3Gm8qKSm1XoE2z+ex+HeTlgehgJlvfMDI=\r\n";
+    let own = format!("X-Id: 7\r\nX-Sig: v1 {}\r\n", hmac("{}.7"));
+    let event = slack("{}", 0);
+    let requests = [("/shopify", shopify), ("/slack", &*event), ("/own", &*own)];
+    for (run, (path, headers)) in (1..).zip(requests) {
+        assert_eq!(post(&node, path, headers, b"{ }").status, 401, "{path}");
+        assert_eq!(run_of(&post(&node, path, headers, b"{}")), run, "{path}");
+    }
+}
+
+#[test]
 fn a_hung_disk_gives_503_and_holds_up_no_other_route() {
     let dir = Folder::new();
     let disk = HangingSync::build();
@@ -341,7 +411,7 @@ fn a_lost_quorum_gives_503_and_holds_up_no_other_route() {
 
 #[test]
 #[ignore = "ci: slow"]
-fn accepted_requests_survive_an_upgrade() {
+fn requests_wait_through_an_upgrade() {
     let dir = Folder::new();
     let handler = Handler::start();
     let installation = Installation::new();
@@ -351,14 +421,19 @@ fn accepted_requests_survive_an_upgrade() {
 
     let addresses = [node.http[0]];
     let admin = node.admin;
+    let send_once = |event: usize| {
+        let headers = format!("Key: {event}\r\n");
+        run_of(&post(&node, "/id", &headers, b"a"))
+    };
+
     let mut runs = vec![send_until_accepted(&addresses, 0, 0)];
     thread::scope(|scope| {
         let upgrade = scope.spawn(|| must(admin, &["upgrade"]));
         while !upgrade.is_finished() && runs.len() < MAX_EVENTS_OF_UPGRADE {
-            runs.push(send_until_accepted(&addresses, 0, runs.len()));
+            runs.push(send_once(runs.len()));
         }
     });
-    runs.push(send_until_accepted(&addresses, 0, runs.len()));
+    runs.push(send_once(runs.len()));
 
     must_soon(admin, &["job", "ls"]);
     assert_eq!(waiting_tasks(&node), runs.len());

@@ -49,6 +49,9 @@ fn the_dashboard_and_the_alerts_query_only_existing_metrics() {
 const LATE_LABELS: &[(&str, &str)] = &[
     ("corelane_job_last_success_timestamp_seconds", "`job_name`"),
     ("corelane_job_failures_total", "`job_name`"),
+    ("corelane_queue_tasks", "`job_name`; `state`: `waiting`, `running`, `failed`"),
+    ("corelane_queue_oldest_age_seconds", "`job_name`"),
+    ("corelane_queue_attempts_total", "`job_name`; `result`: `succeeded`, `failed`"),
     (
         "corelane_certificate_expiry_timestamp_seconds",
         "`certificate`: a file, a Secret, `ca:cluster` or `ca:workload`",

@@ -36,6 +36,8 @@ pub struct AuthSources {
     pub backend_tls: Vec<BackendTls>,
     /// The keys of the Enqueue filters with a signature.
     pub signing_keys: SigningKeysByName,
+    /// The `queue.maxBodySize` of the jobs of Enqueue filters, by `namespace/name`.
+    pub task_body_limits: HashMap<String, usize>,
 }
 
 impl<'m> AuthRules<'m> {

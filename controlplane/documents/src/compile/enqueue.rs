@@ -1,4 +1,4 @@
-//! Checks the jobs and Secrets that Enqueue filters name, and collects their signing keys.
+//! Checks the jobs and Secrets that Enqueue filters name, and collects what the filters need of them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -38,24 +38,33 @@ enum EnqueueError {
     InvalidSecret { secret: Id, cause: SigningKeyError },
 }
 
+/// What Enqueue filters take from the Secrets and jobs that they name.
+#[derive(Default)]
+pub(super) struct References {
+    pub(super) signing_keys: SigningKeysByName,
+    /// The maximum size of a body, by the `namespace/name` of the job.
+    pub(super) task_body_limits: HashMap<String, usize>,
+}
+
 /// Resolves the references of Enqueue filters, each job and Secret once.
 struct Resolver<'a> {
     model: &'a Model,
     known: &'a DocumentIndex,
     /// `None` for a job with errors of its own.
     jobs: HashMap<Id, Option<Arc<JobSpec>>>,
-    keys: SigningKeysByName,
+    found: References,
 }
 
-/// Reports the Enqueue filters that could store no task, and returns the keys of all signatures.
+/// Reports the Enqueue filters that could store no task, and resolves the references of the others.
 /// `routes` is parallel to `model.routes`.
 pub(super) fn resolve(
     model: &Model,
     routes: &[&Route],
     known: &DocumentIndex,
     faults: &mut Vec<Diagnostic>,
-) -> SigningKeysByName {
-    let mut resolver = Resolver { model, known, jobs: HashMap::new(), keys: HashMap::new() };
+) -> References {
+    let mut resolver =
+        Resolver { model, known, jobs: HashMap::new(), found: References::default() };
 
     for (document, route) in model.routes.iter().zip(routes) {
         for (n, rule) in route.rules.iter().enumerate() {
@@ -75,7 +84,7 @@ pub(super) fn resolve(
             }
         }
     }
-    resolver.keys
+    resolver.found
 }
 
 fn always_responds(filter: &Filter) -> bool {
@@ -112,6 +121,7 @@ impl Resolver<'_> {
             from_file.map_or_else(|| self.known.stored_job(&job), |it| it.spec.clone())
         });
         let Some(spec) = spec else { return Ok(()) };
+        self.found.task_body_limits.insert(job.to_string(), spec.queue.body_limit());
 
         // Finding dependents would parse all stored jobs. `apply` warns of them instead.
         if let Some(setting) = unsuitable_setting(spec, false) {
@@ -132,8 +142,8 @@ impl Resolver<'_> {
     }
 
     fn add_keys(&mut self, secret: Id, signature: &Signature) -> Result<(), EnqueueError> {
-        let name = (secret.to_string(), signature.scheme);
-        if self.keys.contains_key(&name) {
+        let name = (secret.to_string(), signature.scheme.clone());
+        if self.found.signing_keys.contains_key(&name) {
             return Ok(());
         }
 
@@ -145,9 +155,9 @@ impl Resolver<'_> {
             return Err(EnqueueError::UnknownSecret { secret, hint });
         };
 
-        let keys = SigningKeys::read(&document.values, signature.scheme);
+        let keys = SigningKeys::read(&document.values, &signature.scheme);
         let keys = keys.map_err(|cause| EnqueueError::InvalidSecret { secret, cause })?;
-        self.keys.insert(name, Arc::new(keys));
+        self.found.signing_keys.insert(name, Arc::new(keys));
         Ok(())
     }
 }
@@ -221,6 +231,15 @@ spec: {ports: [{port: 80}]}
             ("job: events, headers: [Content-Length]", "the node itself writes Content-Length"),
             (&signed("GitHub", "other"), "there is no Secret default/other"),
             (&signed("StandardWebhooks", "hooks"), "the entry key: expected base64"),
+            (&signed("HMAC", "hooks"), "the scheme HMAC needs header"),
+            (&signed("Shopify, prefix: a", "hooks"), "prefix needs the scheme HMAC"),
+            (&signed("HMAC, header: A, signedText: a", "hooks"), "expected ${body} once"),
+            (&signed("HMAC, header: A, signedText: '${b}${body}'", "hooks"), "not ${b}"),
+            (&signed("HMAC, header: A, timestampHeader: T", "hooks"), "need each other"),
+            (
+                &signed("HMAC, header: A, signedText: '${timestamp}${body}'", "hooks"),
+                "need each other",
+            ),
         ] {
             let errors = errors(&rule(settings));
             assert!(errors.contains(expected), "{settings}: {errors}");

@@ -100,7 +100,8 @@ pub(crate) fn compile(
     }
     check_size(model, &routes, &mut faults);
     named_rules::check((model, partial), &routes, &mut faults);
-    let signing_keys = enqueue::resolve(model, &routes, known, &mut faults);
+    let enqueue::References { signing_keys, task_body_limits } =
+        enqueue::resolve(model, &routes, known, &mut faults);
     mesh::check(model, known, &mut faults);
     auth_gaps::check(model, &mut faults);
     early_limits::check(model, &mut faults);
@@ -129,7 +130,7 @@ pub(crate) fn compile(
     keep_proxy_protocol_for(&tcp_routes, &mut backends);
     let sources =
         AuthSources::collect(routes.iter().copied(), &mut backends, |id| credentials_in(model, id));
-    let sources = AuthSources { signing_keys, ..sources };
+    let sources = AuthSources { signing_keys, task_body_limits, ..sources };
     let input = ConfigInput {
         generation,
         listeners: listeners.inputs,

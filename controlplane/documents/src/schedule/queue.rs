@@ -13,6 +13,21 @@ pub struct QueuePolicy {
     pub max_lost_attempts: Option<u32>,
     /// The HTTP statuses with which a task fails without a retry.
     pub final_statuses: Vec<u16>,
+    /// The value of `maxBodySize`; see [`Self::body_limit`].
+    pub max_body_bytes: Option<usize>,
+}
+
+impl QueuePolicy {
+    /// Maximum size of a task's body without `maxBodySize`.
+    pub const DEFAULT_BODY_LIMIT: usize = 256 << 10;
+    /// The highest `maxBodySize`. Bodies are in the memory and the Raft log of every node.
+    pub const MAX_BODY_LIMIT: usize = 2 << 20;
+
+    /// Maximum size of a task's body.
+    #[must_use]
+    pub fn body_limit(&self) -> usize {
+        self.max_body_bytes.unwrap_or(Self::DEFAULT_BODY_LIMIT)
+    }
 }
 
 /// The setting with which one task would not be exactly one run.

@@ -4,6 +4,7 @@ use documents::schedule::{JobName, Variables};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use super::AttemptCounts;
 use crate::calls::JobError;
 use crate::scheduler::{RequestError, Scheduler, TaskCounts};
 use crate::state::{Phase, RunId, State};
@@ -75,6 +76,12 @@ pub struct TaskPage {
     /// The time since which the oldest waiting task has been due, if one is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub oldest_due: Option<String>,
+    /// The ended attempts, if the job has started tasks. They start over with a new scheduler.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub attempts: Option<AttemptCounts>,
+    /// The job's `queue.maxBodySize`, if it sets one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_body_bytes: Option<usize>,
     /// The value of `from` for the next page, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<u64>,
@@ -165,12 +172,18 @@ pub struct TaskRequest {
 pub(crate) fn list(scheduler: &Scheduler, filter: &TaskFilter) -> Result<TaskPage, JobError> {
     let job = scheduler.job_name(&filter.job).map_err(JobError::missing)?;
     let state = scheduler.state();
-    let Some(tasks) = state.tasks().of(&job) else { return Ok(TaskPage::default()) };
+    let attempts = scheduler.attempt_counts(&job);
+    let max_body_bytes = scheduler.max_body_bytes(&job);
+    let Some(tasks) = state.tasks().of(&job) else {
+        return Ok(TaskPage { attempts, max_body_bytes, ..TaskPage::default() });
+    };
 
     let backlog = scheduler.backlog(&job, tasks);
     let mut page = TaskPage {
         counts: backlog.counts,
         oldest_due: backlog.oldest_due.map(|at| at.to_string()),
+        attempts,
+        max_body_bytes,
         ..TaskPage::default()
     };
 

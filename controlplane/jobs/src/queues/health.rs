@@ -12,11 +12,9 @@ pub(super) struct QueueHealth {
     /// The number of failed attempts since the last success.
     failures: u64,
     latest_cause: String,
-    /// The task that all these attempts belong to, if it is one.
-    only_failure: Option<RunId>,
     /// The latest task that keeps losing its worker, and its number of lost attempts.
     suspect: Option<(RunId, u32)>,
-    /// The latest task that alone is throttled, and its number of attempts.
+    /// The latest task that is throttled while others succeed, and its number of attempts.
     throttled: Option<(RunId, u32)>,
 }
 
@@ -25,8 +23,7 @@ impl QueueHealth {
         self.failures = 0;
     }
 
-    pub(super) fn count_failure(&mut self, job: &str, run: RunId, cause: &str) {
-        self.only_failure = (self.failures == 0 || self.is_only_failure(run)).then_some(run);
+    pub(super) fn count_failure(&mut self, job: &str, cause: &str) {
         self.failures += 1;
         cause.clone_into(&mut self.latest_cause);
 
@@ -41,11 +38,6 @@ impl QueueHealth {
     pub(super) fn restore(&mut self, failures: u64, latest_cause: String) {
         self.failures = failures;
         self.latest_cause = latest_cause;
-    }
-
-    /// Whether no other task than `run` has failed since the last success.
-    pub(super) fn is_only_failure(&self, run: RunId) -> bool {
-        self.only_failure == Some(run)
     }
 
     pub(super) fn count_throttled(&mut self, run: RunId, attempts: u32) {
@@ -69,7 +61,7 @@ impl QueueHealth {
         let is_unfinished = |run| state.run_or_task(run).is_some_and(|it| it.ending().is_none());
         if let Some((run, attempts)) = self.throttled.filter(|(run, _)| is_unfinished(*run)) {
             return Some(format!(
-                "run {} was throttled {attempts} times, and pauses its queue each time",
+                "run {} was throttled {attempts} times, while other tasks succeed",
                 run.0
             ));
         }

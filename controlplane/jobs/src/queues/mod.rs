@@ -7,9 +7,11 @@
 pub(crate) mod api;
 mod health;
 pub(crate) mod intake;
+mod overload;
 mod pacer;
 mod queue;
 mod streak;
+mod throttling;
 
 use std::collections::BTreeMap;
 
@@ -17,6 +19,7 @@ use documents::job_index::Jobs;
 use documents::schedule::{JobName, JobSpec, QueuePolicy};
 use jiff::Timestamp;
 
+pub use self::queue::AttemptCounts;
 use self::queue::Queue;
 pub(crate) use self::queue::{AttemptEnd, MAX_RETRY_AFTER, Verdict};
 use self::streak::Streak;
@@ -151,7 +154,41 @@ impl Queues {
         end: &AttemptEnd<'_>,
         now: Timestamp,
     ) -> Verdict {
+        // Before the judgement, which may end the limit that the tasks wait for.
+        self.attempt_ended(&spec.name, now);
         self.queue(&spec.name).judge(spec, end, now)
+    }
+
+    /// The limit on the running attempts of a job that has overloaded its handler.
+    pub(crate) fn overload_limit(&self, spec: &JobSpec) -> Option<usize> {
+        self.by_job.get(&spec.name)?.overload.limit().filter(|_| spec.active.max_runs.is_none())
+    }
+
+    /// Describes the [limit](Self::overload_limit) of a job with this many running attempts.
+    pub(crate) fn overload_problem(
+        &self,
+        job: &str,
+        running: usize,
+        now: Timestamp,
+    ) -> Option<String> {
+        self.by_job.get(job)?.overload.problem(running, now)
+    }
+
+    /// Looks at a job's tasks if they may have waited for the end of an attempt.
+    pub(crate) fn attempt_ended(&mut self, job: &JobName, now: Timestamp) {
+        if self.by_job.get(job).is_some_and(|queue| queue.overload.limit().is_some()) {
+            self.wake(job, now);
+        }
+    }
+
+    /// `None` for a job that is not known to have started tasks.
+    pub(crate) fn attempt_counts(&self, job: &str) -> Option<AttemptCounts> {
+        self.by_job.get(job).map(|queue| queue.attempts)
+    }
+
+    /// The jobs that are known to have started tasks.
+    pub(crate) fn names(&self) -> impl Iterator<Item = &JobName> {
+        self.by_job.keys()
     }
 
     /// The end of the pause that a handler has asked for, if one is under way.
@@ -179,10 +216,12 @@ impl Queues {
         }
     }
 
-    /// Forgets the failures of a queue that has run empty.
+    /// Forgets the failures, the overload and the throttling of a queue that has run empty.
     pub(crate) fn clear_health(&mut self, job: &str) {
         if let Some(queue) = self.by_job.get_mut(job) {
             queue.health = Default::default();
+            queue.overload = Default::default();
+            queue.throttling = Default::default();
         }
     }
 

@@ -2,20 +2,25 @@
 
 use std::time::Duration;
 
-use documents::schedule::{Delivery, JobSpec};
+use documents::schedule::{Action, Delivery, JobSpec};
 use hyper::StatusCode;
 use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
 
 use super::health::QueueHealth;
+use super::overload::{Overload, Sample};
 use super::pacer::Pacer;
+use super::throttling::Throttling;
+use crate::protocol::HTTP_TIMEOUT;
 use crate::state::{Ending, RunId};
 
 /// Maximum delay that the `Retry-After` of a response can cause.
 pub(crate) const MAX_RETRY_AFTER: Duration = Duration::from_secs(3_600);
 /// Minimum pause of a throttled queue.
 const MIN_PAUSE: Duration = Duration::from_secs(1);
-/// Number of throttled attempts from which a task is to blame, unless other tasks fail, too.
-const MIN_OWN_THROTTLES: u32 = 5;
+/// Number of attempts that are throttled although other tasks succeed, from which a task pauses its
+/// queue no more.
+const MIN_OWN_THROTTLES: u32 = 4;
 
 /// How an attempt of a task has ended.
 pub(crate) struct AttemptEnd<'a> {
@@ -28,8 +33,21 @@ pub(crate) struct AttemptEnd<'a> {
     pub(crate) retry_after: Option<Duration>,
     /// The number of the task's lost attempts, including this one.
     pub(crate) losses: u32,
-    /// The number of the task's attempts that have used no retry, including this one.
-    pub(crate) free_attempts: u32,
+    /// The start of this attempt.
+    pub(crate) start: Timestamp,
+    /// The number of the job's running attempts, including this one.
+    pub(crate) running: usize,
+}
+
+/// The ended attempts of a job's tasks, since the scheduler started on its node.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema,
+)]
+pub struct AttemptCounts {
+    /// The attempts that have succeeded.
+    pub succeeded: u64,
+    /// The attempts that have failed, timed out or were lost.
+    pub failed: u64,
 }
 
 /// What follows the end of an attempt.
@@ -52,6 +70,9 @@ pub(super) struct Queue {
     pub(super) turn: u64,
     pub(super) pacer: Pacer,
     pub(super) health: QueueHealth,
+    pub(super) overload: Overload,
+    pub(super) attempts: AttemptCounts,
+    pub(super) throttling: Throttling,
 }
 
 impl Queue {
@@ -61,22 +82,61 @@ impl Queue {
         end: &AttemptEnd<'_>,
         now: Timestamp,
     ) -> Verdict {
+        self.watch_load(spec, end, now);
+
+        let verdict = self.judge_ending(spec, end, now);
+        if !matches!(verdict, Verdict::Throttled(_)) {
+            self.throttling.forget(end.run);
+        }
+        verdict
+    }
+
+    fn judge_ending(&mut self, spec: &JobSpec, end: &AttemptEnd<'_>, now: Timestamp) -> Verdict {
         match end.ending {
             Ending::Succeeded => {
+                self.attempts.succeeded += 1;
                 self.health.count_success();
+                self.throttling.count_success(now);
                 Verdict::Ordinary
             }
             Ending::Unknown => {
+                self.attempts.failed += 1;
                 self.health.count_loss(end.run, end.losses);
                 let is_last = spec.queue.max_lost_attempts.is_some_and(|max| end.losses >= max);
                 if is_last { Verdict::TooManyLosses } else { Verdict::Ordinary }
             }
             // The checks of `waitFor` are expected to fail.
             Ending::Failed | Ending::TimedOut if spec.check_interval().is_none() => {
-                self.health.count_failure(&spec.name, end.run, end.cause);
+                self.attempts.failed += 1;
+                self.health.count_failure(&spec.name, end.cause);
                 self.judge_failure(spec, end, now)
             }
             _ => Verdict::Ordinary,
+        }
+    }
+
+    fn watch_load(&mut self, spec: &JobSpec, end: &AttemptEnd<'_>, now: Timestamp) {
+        let default_timeout = matches!(spec.action, Action::Http(_)).then_some(HTTP_TIMEOUT);
+        let timeout = spec.timeout.or(default_timeout).filter(|_| spec.active.max_runs.is_none());
+        let Some(timeout) = timeout else {
+            self.overload = Overload::default();
+            return;
+        };
+
+        let duration = now.duration_since(end.start).try_into().unwrap_or_default();
+        let sample = Sample { ended: now, duration, timeout, running: end.running };
+        match end.ending {
+            Ending::Succeeded => self.overload.count_success(sample),
+            Ending::TimedOut => {
+                if let Some(limit) = self.overload.count_timeout(sample) {
+                    tracing::warn!(
+                        "job {} has overloaded its handler, so at most {limit} of its tasks run for \
+                         now; set maxActiveRuns",
+                        spec.name
+                    );
+                }
+            }
+            _ => self.overload.end_streak(),
         }
     }
 
@@ -92,22 +152,18 @@ impl Queue {
         }
 
         let pause = end.retry_after.unwrap_or_default().clamp(MIN_PAUSE, MAX_RETRY_AFTER);
-        self.pacer.pause(pause, now);
+        let own_throttles = self.throttling.count_throttle(end.run, now);
+        let backoff =
+            pause.saturating_mul(2_u32.saturating_pow(own_throttles)).min(MAX_RETRY_AFTER);
+        if own_throttles >= MIN_OWN_THROTTLES {
+            self.health.count_throttled(end.run, own_throttles);
+        } else {
+            self.pacer.pause(pause, now);
+        }
+
         match spec.delivery {
-            Delivery::AtLeastOnce => Verdict::Throttled(self.own_delay(end, pause)),
+            Delivery::AtLeastOnce => Verdict::Throttled(backoff),
             Delivery::AtMostOnce => Verdict::Ordinary,
         }
-    }
-
-    /// How long a throttled task waits. One that alone is throttled again and again waits ever longer,
-    /// since each of its attempts pauses them all.
-    fn own_delay(&mut self, end: &AttemptEnd<'_>, pause: Duration) -> Duration {
-        let excess = end.free_attempts.checked_sub(MIN_OWN_THROTTLES);
-        let Some(excess) = excess.filter(|_| self.health.is_only_failure(end.run)) else {
-            return pause;
-        };
-
-        self.health.count_throttled(end.run, end.free_attempts);
-        pause.saturating_mul(2_u32.saturating_pow(excess + 1)).min(MAX_RETRY_AFTER)
     }
 }

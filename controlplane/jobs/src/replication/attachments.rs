@@ -6,6 +6,7 @@
 //! ```
 
 use std::ffi::CStr;
+use std::io::{self, Write};
 
 use crate::state::Change;
 use crate::tasks::{Rows, TaskChange};
@@ -23,12 +24,16 @@ pub(super) fn rows_of(changes: &[Change]) -> impl Iterator<Item = Rows> {
     })
 }
 
-pub(super) fn append(json: &mut Vec<u8>, rows: impl Iterator<Item = Rows>) {
+/// Writes rows after the JSON that `to` has just received.
+pub(super) fn append(mut to: impl Write, rows: impl Iterator<Item = Rows>) -> io::Result<()> {
     for (index, Rows(rows)) in rows.enumerate() {
-        json.extend((index == 0).then_some(0));
-        json.extend((rows.len() as u32).to_le_bytes());
-        json.extend_from_slice(&rows);
+        if index == 0 {
+            to.write_all(&[0])?;
+        }
+        to.write_all(&(rows.len() as u32).to_le_bytes())?;
+        to.write_all(&rows)?;
     }
+    Ok(())
 }
 
 /// Separates the JSON, which never contains NUL, from the rows after it.

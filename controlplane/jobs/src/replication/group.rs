@@ -7,7 +7,7 @@ use std::ops::Deref;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use raft::{Group, NodeId, ProposeError, StateMachine};
+use raft::{Group, NodeId, ProposeError, SnapshotWriter, StateMachine};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
@@ -29,6 +29,8 @@ const SHARE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The same for the table of tasks, which would otherwise hold each body twice.
 const TASK_SHARE_INTERVAL: Duration = Duration::from_secs(1);
+/// Size of new tasks from which their table is deduplicated before that interval has passed.
+const MAX_UNSHARED_BYTES: usize = 4 << 20;
 
 /// Maximum number of new jobs in one log entry.
 const MAX_NEW_JOBS: usize = 10_000;
@@ -67,7 +69,8 @@ impl Command {
 fn encode(command: &impl Serialize, changes: &[Change]) -> Result<Vec<u8>, LogError> {
     let mut bytes =
         serde_json::to_vec(command).map_err(|error| LogError::Lost(error.to_string()))?;
-    attachments::append(&mut bytes, attachments::rows_of(changes));
+    attachments::append(&mut bytes, attachments::rows_of(changes))
+        .map_err(|error| LogError::Lost(error.to_string()))?;
     bytes.shrink_to_fit(); // the log keeps them
     Ok(bytes)
 }
@@ -213,15 +216,15 @@ impl StateMachine for JobsMachine {
         serde_json::to_vec(&response).unwrap_or_default()
     }
 
-    fn snapshot(&self) -> Box<dyn FnOnce() -> Vec<u8> + Send> {
+    fn snapshot(&self) -> SnapshotWriter {
         // Holding the shared state instead would make the next change clone all of it.
         let committed = self.committed();
-        let (epoch, state) = (committed.epoch, Arc::new(committed.state.clone_for_snapshot()));
-        Box::new(move || {
-            let snapshot = StoredSnapshot { epoch, state };
-            let mut bytes = serde_json::to_vec(&snapshot).unwrap_or_default();
-            attachments::append(&mut bytes, snapshot.state.tasks().snapshot());
-            bytes
+        let state = Arc::new(committed.state.clone_for_snapshot());
+        let snapshot = StoredSnapshot { epoch: committed.epoch, state };
+
+        Box::new(move |to| {
+            serde_json::to_writer(&mut *to, &snapshot)?;
+            attachments::append(to, snapshot.state.tasks().snapshot())
         })
     }
 
@@ -251,6 +254,8 @@ pub(crate) struct GroupLog {
     jobs_shared: Instant,
     /// When the first change of the tasks was committed that the two copies do not share.
     tasks_changed: Option<Instant>,
+    /// The size of the tasks that were added since then.
+    unshared_bytes: usize,
 }
 
 impl GroupLog {
@@ -272,6 +277,7 @@ impl GroupLog {
             has_tried: false,
             jobs_shared: Instant::now(),
             tasks_changed: None,
+            unshared_bytes: 0,
         };
         match log.decide(encode(&Command::Lead(*node), &[])?)? {
             Response::Epoch(epoch) => log.epoch = epoch,
@@ -319,15 +325,22 @@ impl Log for GroupLog {
         if changes.iter().any(|it| matches!(it, Change::Task(_))) {
             self.tasks_changed.get_or_insert_with(Instant::now);
         }
+        self.unshared_bytes += attachments::rows_of(changes).map(|it| it.0.len()).sum::<usize>();
+
         let mut committed = self.machine.committed();
         // Skip the sharing while a reader holds the state.
         if committed.epoch == self.epoch
             && let Some(own) = Arc::get_mut(&mut committed.state)
         {
             own.share_ended_runs(state, changes);
-            if self.tasks_changed.take_if(|since| since.elapsed() > TASK_SHARE_INTERVAL).is_some() {
+
+            let is_due = self.tasks_changed.is_some_and(|it| it.elapsed() > TASK_SHARE_INTERVAL);
+            if is_due || self.unshared_bytes > MAX_UNSHARED_BYTES {
                 own.share_tasks(state);
+                self.tasks_changed = None;
+                self.unshared_bytes = 0;
             }
+
             let has_new_jobs = changes.iter().any(|it| matches!(it, Change::Schedule { .. }));
             if has_new_jobs || self.jobs_shared.elapsed() > SHARE_INTERVAL {
                 own.share_jobs(state);
@@ -438,7 +451,8 @@ mod tests {
         let entry = encode(&CommandRef::Change { epoch: 0, changes: &changes }, &changes).unwrap();
         let (mut machine, mut restored) = (JobsMachine::default(), JobsMachine::default());
         machine.apply(&entry);
-        let snapshot = machine.snapshot()();
+        let mut snapshot = Vec::new();
+        machine.snapshot()(&mut snapshot).unwrap();
         restored.restore(&snapshot).unwrap();
         assert_eq!([&*machine.state(), &*restored.state()], [scheduler.state(); 2]);
         assert!([entry, snapshot].iter().all(|it| it.windows(5).any(|it| it == b"\"a\"\0\n")));

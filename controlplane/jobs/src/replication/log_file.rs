@@ -9,7 +9,7 @@
 
 use std::fmt;
 use std::fs::{DirBuilder, File, OpenOptions};
-use std::io::{self, Write};
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 
@@ -23,6 +23,7 @@ const LOG_TARGET: &str = "controlplane::jobs::log_file";
 
 const NAME: &str = "log";
 const MAGIC: &str = "corelane jobs 1 ";
+const MAX_HEADER_BYTES: u64 = 64;
 /// Size of a record's header: length and checksum.
 const HEAD: usize = 8;
 /// Number of changes per record in a compacted log.
@@ -82,8 +83,8 @@ impl LogFile {
         let path = directory.join(NAME);
         let io = |error| LogFileError::Io(path.clone(), error);
         DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(io)?;
-        let bytes = match std::fs::read(&path) {
-            Ok(bytes) => bytes,
+        let file = match OpenOptions::new().read(true).write(true).open(&path) {
+            Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let state = State::default();
                 let identity = format!("{random:016x}");
@@ -92,9 +93,8 @@ impl LogFile {
             }
             Err(error) => return Err(io(error)),
         };
-        let Replayed { identity, state, end: at } = replay(&path, &bytes)?;
-        let file = OpenOptions::new().write(true).open(&path).map_err(io)?;
-        if at < bytes.len() {
+        let Replayed { identity, state, end: at } = replay(&path, &file)?;
+        if (at as u64) < file.metadata().map_err(io)?.len() {
             tracing::warn!(target: LOG_TARGET, "{}: half a record at its end was cut off", path.display());
             file.set_len(at as u64).map_err(io)?;
             file.sync_all().map_err(io)?;
@@ -110,8 +110,8 @@ impl LogFile {
     /// If the log is corrupt, or on an I/O error.
     pub(crate) fn read(directory: &Path) -> Result<State, LogFileError> {
         let path = directory.join(NAME);
-        let bytes = std::fs::read(&path).map_err(|error| LogFileError::Io(path.clone(), error))?;
-        Ok(replay(&path, &bytes)?.state)
+        let file = File::open(&path).map_err(|error| LogFileError::Io(path.clone(), error))?;
+        Ok(replay(&path, &file)?.state)
     }
 
     /// Empties the log after its jobs have moved to a cluster. The ID stays.
@@ -206,31 +206,56 @@ struct Replayed {
     end: usize,
 }
 
-/// Replays `bytes`, which are the contents of the log at `path`.
-fn replay(path: &Path, bytes: &[u8]) -> Result<Replayed, LogFileError> {
-    let mut state = State::default();
+/// Replays `file`, which is the log at `path`. Only one record is in memory at a time, since the log
+/// can be twice as large as its state.
+fn replay(path: &Path, file: &File) -> Result<Replayed, LogFileError> {
+    let io = |error| LogFileError::Io(path.to_owned(), error);
     let damaged = |reason: String| LogFileError::Damaged(path.to_owned(), reason);
-    let (identity, mut at) = header(bytes)
+    let mut input = BufReader::new(file);
+
+    let mut bytes = Vec::new();
+    input.by_ref().take(MAX_HEADER_BYTES).read_until(b'\n', &mut bytes).map_err(io)?;
+    let identity = identity(&bytes)
         .ok_or_else(|| damaged("it is no log of jobs that this version can read".into()))?;
-    while let Some((content, end)) = record(bytes, at) {
+
+    let mut state = State::default();
+    let mut at = bytes.len();
+    loop {
+        read_record(&mut input, &mut bytes).map_err(io)?;
+        let Some(content) = payload(&bytes) else { break };
+
         let (json, rows) = attachments::split(content);
         let invalid = |error: &dyn fmt::Display| damaged(format!("at byte {at}: {error}"));
         let mut changes: Vec<Change> = serde_json::from_slice(json).map_err(|it| invalid(&it))?;
         attachments::attach(&mut changes, rows).map_err(|it| invalid(&it))?;
         changes.into_iter().for_each(|change| state.apply(change));
-        at = end;
+        at += bytes.len();
     }
-    // Only the last record may be torn.
-    if (at + 1..bytes.len()).any(|later| record(bytes, later).is_some()) {
+
+    // Only the last record may be torn. A reader beside the writer may find it complete by now.
+    input.read_to_end(&mut bytes).map_err(io)?;
+    let is_valid_at = |start: usize| payload(&bytes[start..]).is_some();
+    if !is_valid_at(0) && (1..bytes.len()).any(is_valid_at) {
         return Err(damaged(format!("damaged at byte {at}")));
     }
     Ok(Replayed { identity, state, end: at })
 }
 
+/// Replaces `record` with as much of the next record as the file has.
+fn read_record(input: &mut impl Read, record: &mut Vec<u8>) -> io::Result<()> {
+    record.clear();
+    input.by_ref().take(HEAD as u64).read_to_end(record)?;
+
+    if let Some(length) = record.first_chunk().copied().map(u32::from_le_bytes) {
+        input.by_ref().take(length.into()).read_to_end(record)?;
+    }
+    Ok(())
+}
+
 fn encode(changes: &[Change]) -> io::Result<Vec<u8>> {
     let mut record = vec![0; HEAD];
     serde_json::to_writer(&mut record, changes)?;
-    attachments::append(&mut record, attachments::rows_of(changes));
+    attachments::append(&mut record, attachments::rows_of(changes))?;
     let content = &record[HEAD..];
     let length = u32::try_from(content.len()).map_err(io::Error::other)?;
     let checksum = crc32c::crc32c(content);
@@ -239,21 +264,19 @@ fn encode(changes: &[Change]) -> io::Result<Vec<u8>> {
     Ok(record)
 }
 
-/// Parses the header line. Returns the log's ID and the offset of the first record.
-fn header(bytes: &[u8]) -> Option<(String, usize)> {
-    let end = bytes.iter().take(64).position(|byte| *byte == b'\n')?;
-    let identity = std::str::from_utf8(&bytes[..end]).ok()?.strip_prefix(MAGIC)?;
-    Some((identity.to_owned(), end + 1))
+/// The log's ID in its header line.
+fn identity(line: &[u8]) -> Option<String> {
+    Some(std::str::from_utf8(line).ok()?.strip_prefix(MAGIC)?.strip_suffix('\n')?.to_owned())
 }
 
-/// The payload and the end offset of the record at `at`, if it is complete and valid.
-fn record(bytes: &[u8], at: usize) -> Option<(&[u8], usize)> {
-    let (head, rest) = bytes.get(at..)?.split_at_checked(HEAD)?;
+/// The payload of the record at the start of `bytes`, if it is complete and valid.
+fn payload(bytes: &[u8]) -> Option<&[u8]> {
+    let (head, rest) = bytes.split_at_checked(HEAD)?;
     let number =
         |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
     let content =
         rest.get(..number(0) as usize).filter(|content| content.first() == Some(&b'['))?;
-    (crc32c::crc32c(content) == number(4)).then_some((content, at + HEAD + content.len()))
+    (crc32c::crc32c(content) == number(4)).then_some(content)
 }
 
 #[cfg(test)]

@@ -66,6 +66,10 @@ impl Scheduler {
                         .tally(&self.model.state, &run.job, run.graph(id))
                         .has_succeeded() =>
             {
+                if self.has_queue(&run.job) && self.is_queue_behind(&run.job, now) {
+                    return;
+                }
+
                 // An overdue graph recovers with its last step.
                 let is_open = self.model.state.run(run.batch(id)).is_some_and(|it| it.open);
                 let overdue = if is_open {
@@ -87,13 +91,35 @@ impl Scheduler {
         let mut incident = Incident { output: output.into(), ..incident(event, id, run) };
         if run.task.is_some() && event == JobEvent::Failed {
             incident.details.count = Some(failed_tasks + 1);
-            let mut webhooks = self.model.webhooks(&run.job, None);
-            webhooks.retain(|it| {
-                self.model.state.notifications().backlog_of(&run.job, &it.url) < MAX_TASK_BACKLOG
-            });
-            return self.raise_to(incident, next, webhooks, now);
+            return self.raise_for_task(incident, next, now);
+        }
+        if event == JobEvent::Recovered {
+            self.queue_alerts.end_burst(&incident.job);
         }
         self.raise_for_step(incident, next, now);
+    }
+
+    /// Like [`Self::raise`] for a failed task. With `notifyOnce`, only the first of a burst is
+    /// posted at once.
+    fn raise_for_task(&mut self, incident: Incident, alert: Alert, now: Timestamp) {
+        let job = incident.job.clone();
+        let unfolded = match notifies_once(&self.model, &job) {
+            true => self.queue_alerts.fold_failure(incident, now),
+            false => Some(incident),
+        };
+
+        if let Some(incident) = unfolded {
+            self.raise_to(incident, alert, self.task_webhooks(&job), now);
+        }
+    }
+
+    /// The webhooks of a job that have room for a notification about its tasks.
+    pub(super) fn task_webhooks(&self, job: &JobName) -> Vec<Webhook> {
+        let notifications = self.model.state.notifications();
+
+        let mut webhooks = self.model.webhooks(job, None);
+        webhooks.retain(|it| notifications.backlog_of(job, &it.url) < MAX_TASK_BACKLOG);
+        webhooks
     }
 
     /// Like [`Self::raise`], but leaves the event to the end of the pipeline if that has `notifyOnce`.

@@ -238,7 +238,9 @@ impl Scheduler {
         if !jobs.is_empty() {
             self.release_workspaces();
         }
-        self.trim(jobs.difference(&trimmed_later));
+        let mut trimmed_now = Vec::from_iter(jobs.difference(&trimmed_later));
+        trimmed_now.retain(|job| !self.defer_trim(job, now));
+        self.trim(trimmed_now);
         for job in &jobs {
             self.give_turn(job);
             if self.model.state.runs_of(job).active.is_empty() {

@@ -34,6 +34,7 @@ mod parameters;
 mod pipeline_run;
 mod pipelines;
 mod queue;
+mod queue_alerts;
 mod ranking;
 mod request_error;
 mod requests;
@@ -84,6 +85,7 @@ pub use self::parameters::ParameterError;
 pub use self::pipeline_run::PipelineStatus;
 use self::pipelines::GraphProgress;
 use self::queue::{RunQueue, Turn};
+use self::queue_alerts::QueueAlerts;
 pub use self::request_error::{RequestError, UnknownJob};
 use self::restore::PendingPauses;
 pub(super) use self::restore::{Restore, token_floor};
@@ -96,7 +98,7 @@ use self::sensors::Waiters;
 pub(super) use self::status::NO_SCHEDULER;
 pub use self::status::{JobStatus, RunStatus, WorkerStatus};
 pub use self::task_backup::{RestoredTasks, TaskRestoreStep};
-pub use self::task_status::{TaskCounts, TaskMetrics};
+pub use self::task_status::{QueueMetrics, TaskCounts, TaskMetrics};
 use self::watched::Watched;
 pub use self::workers::Offer;
 use self::workers::kind;
@@ -154,6 +156,7 @@ pub struct Scheduler {
     deadlines: Deadlines,
     expiries: Expiries,
     queues: Queues,
+    queue_alerts: QueueAlerts,
     /// The result that a worker has just reported, while it is processed.
     reported: Option<Reported>,
     /// The highest ID of a webhook notification that was delivered or abandoned.
@@ -245,6 +248,7 @@ impl Scheduler {
             deadlines: Deadlines::default(),
             expiries: Expiries::default(),
             queues: Queues::default(),
+            queue_alerts: QueueAlerts::default(),
             reported: None,
             last_notification: 0,
             watched: Watched::default(),
@@ -343,6 +347,7 @@ impl Scheduler {
         self.launch_within_limits(now);
         self.expire_task_ids(now, tasks::ID_EXPIRY_DELAY);
         self.check_deadlines(now);
+        self.check_queue_alerts(now);
         self.expire_history(now);
         all && self.queues.has_budget()
     }
@@ -439,6 +444,7 @@ impl Scheduler {
                 }
                 (Some(ended), None) => {
                     self.slots.count_attempt(&self.model, run, &ended.job, false);
+                    self.queues.attempt_ended(&ended.job, self.clock);
                     // An older run that became active during this attempt goes before its retry.
                     if self.model.waits(run) && !self.may_start(run) {
                         self.ended_jobs.insert(ended.job);

@@ -213,6 +213,15 @@ impl Scheduler {
         });
         health.failing_tasks.extend(failing.take(MAX_REPORTED));
 
+        let unfinished = table.jobs().filter(|(_, tasks)| tasks.has_unfinished());
+        let overloaded = unfinished.filter_map(|(job, _)| {
+            let running = self.model.index.running_count(job);
+            let cause = self.queues.overload_problem(job, running, self.clock)?;
+            self.queues.overload_limit(&self.model.known(job)?.spec)?;
+            Some((job.to_string(), cause))
+        });
+        health.overloaded.extend(overloaded.take(MAX_REPORTED));
+
         let describe = |used: Usage, max: Usage| {
             used.is_near(max).then(|| format!("{used}, of at most {max}"))
         };

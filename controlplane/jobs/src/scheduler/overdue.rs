@@ -52,7 +52,8 @@ struct LateJobs {
     left_out: HashSet<JobName>,
 }
 
-fn deadline(spec: &JobSpec, scheduled: Timestamp) -> Timestamp {
+/// The time at which a run for `scheduled` becomes overdue.
+pub(super) fn deadline(spec: &JobSpec, scheduled: Timestamp) -> Timestamp {
     let limit = spec.alerts.overdue_after.and_then(|limit| SignedDuration::try_from(limit).ok());
     let allowed = spec.policy.delay.saturating_add(limit.unwrap_or(MAX_START_DELAY));
     scheduled.saturating_add(allowed).unwrap_or(Timestamp::MAX)
@@ -129,12 +130,12 @@ impl Deadlines {
     }
 }
 
-fn wants_overdue(model: &Model, job: &str, run: Option<RunId>) -> bool {
+pub(super) fn wants_overdue(model: &Model, job: &str, run: Option<RunId>) -> bool {
     model.webhooks(job, run).iter().any(|webhook| webhook.events.contains(&JobEvent::Overdue))
 }
 
 /// The `Overdue` deadline of a run, or `None` if the run can no longer become overdue.
-fn run_deadline(model: &Model, id: RunId) -> Option<Timestamp> {
+pub(super) fn run_deadline(model: &Model, id: RunId) -> Option<Timestamp> {
     let run = model.state.run(id)?;
     let spec = &model.known(&run.job)?.spec;
     let can_miss = match spec.alerts.overdue_after {

@@ -17,6 +17,9 @@ pub(super) const MAX_RETAINED_RUNS: usize = 10_000;
 /// `SWEEP_PAUSE` apart.
 const SWEEP_RUNS: usize = 500;
 const SWEEP_PAUSE: SignedDuration = SignedDuration::from_millis(100);
+/// Number of ended runs from which the history of a queue is trimmed only every [`TRIM_INTERVAL`].
+const LONG_HISTORY: usize = 500;
+const TRIM_INTERVAL: SignedDuration = SignedDuration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(super) struct Expiries {
@@ -88,6 +91,18 @@ impl Scheduler {
         let token = self.model.state.run(id).and_then(|run| run.token);
         let reported = self.reported.take_if(|reported| Some(reported.token) == token);
         reported.map(|reported| reported.result).unwrap_or_default()
+    }
+
+    /// Leaves the trim of a queue's long history to a timer, since each trim reads all of it. Returns
+    /// whether it has done so.
+    pub(super) fn defer_trim(&mut self, job: &JobName, now: Timestamp) -> bool {
+        let is_long = self.model.state.runs_of(job).ended.len() > LONG_HISTORY;
+        if !is_long || !self.has_queue(job) {
+            return false;
+        }
+
+        self.expiries.timers.insert(now.saturating_add(TRIM_INTERVAL).unwrap_or(now), job);
+        true
     }
 
     /// Drops the runs whose retention period has expired.

@@ -375,6 +375,10 @@ impl Scheduler {
                     );
                 }
 
+                if run.task.is_some() && self.is_at_overload_limit(&run.job) {
+                    return "the queue is limited, since it has overloaded its handler".into();
+                }
+
                 let is_paced = run.task.is_some() && spec.queue.interval.is_some();
                 let reason = self.workers.why_full(
                     &self.workspaces.need(&self.model, id, run, spec),

@@ -1,5 +1,6 @@
 //! Counts and describes the tasks of jobs, for the API and the metrics.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use documents::schedule::{ConcurrencyPolicy, JobName};
@@ -8,12 +9,15 @@ use serde::{Deserialize, Serialize};
 
 use super::run_index::RunIndex;
 use super::{RunStatus, Scheduler};
+use crate::queues::AttemptCounts;
 use crate::state::{Phase, RunId};
 use crate::tasks::JobTasks;
 
 /// Maximum number of a job's due tasks that count as waiting runs, in metrics and in lists of jobs
 /// and pools.
 const MAX_COUNTED_AS_RUNS: usize = 16;
+/// Maximum number of queues that have their own time series.
+const MAX_QUEUES: usize = 1_000;
 
 /// Numbers of tasks by state.
 #[derive(
@@ -49,7 +53,21 @@ pub struct TaskMetrics {
     pub id_window: Duration,
 }
 
+/// The tasks of one job, for its time series.
+#[derive(Clone, Debug)]
+pub struct QueueMetrics {
+    /// The name of the job.
+    pub job: JobName,
+    /// The tasks by state.
+    pub counts: TaskCounts,
+    /// How long the oldest waiting task has been due.
+    pub oldest_age: Duration,
+    /// The ended attempts.
+    pub attempts: AttemptCounts,
+}
+
 /// The unfinished and failed tasks of one job.
+#[derive(Default)]
 pub(crate) struct Backlog {
     pub(crate) counts: TaskCounts,
     /// The time since which the oldest waiting task has been due, if one is.
@@ -107,6 +125,39 @@ impl Scheduler {
     /// Whether a job has tasks, or is known to have had some.
     pub(crate) fn has_queue(&self, job: &str) -> bool {
         self.model.state.tasks().of(job).is_some() || self.queues.contains(job)
+    }
+
+    pub(crate) fn max_body_bytes(&self, job: &str) -> Option<usize> {
+        self.model.known(job)?.spec.queue.max_body_bytes
+    }
+
+    pub(crate) fn attempt_counts(&self, job: &str) -> Option<AttemptCounts> {
+        self.queues.attempt_counts(job)
+    }
+
+    /// The queues that have tasks, or have had some. If they are too many, those with the most tasks.
+    #[must_use]
+    pub fn queue_metrics(&self) -> Vec<QueueMetrics> {
+        let table = self.model.state.tasks();
+        let mut filled: Vec<_> = table.jobs().collect();
+        if filled.len() > MAX_QUEUES {
+            filled.sort_by_key(|(_, tasks)| Reverse(tasks.usage().tasks));
+        }
+
+        let filled = filled.into_iter().map(|(job, tasks)| (job, self.backlog(job, tasks)));
+        let empty = self.queues.names().filter(|job| table.of(job).is_none());
+        let queues = filled.chain(empty.map(|job| (job, Backlog::default())));
+
+        let metrics = queues.take(MAX_QUEUES).map(|(job, backlog)| {
+            let oldest_due = backlog.oldest_due.unwrap_or(self.clock);
+            QueueMetrics {
+                job: job.clone(),
+                counts: backlog.counts,
+                oldest_age: self.clock.duration_since(oldest_due).unsigned_abs(),
+                attempts: self.attempt_counts(job).unwrap_or_default(),
+            }
+        });
+        metrics.collect()
     }
 
     /// The numbers and the age of all tasks.

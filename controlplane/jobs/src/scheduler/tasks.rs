@@ -152,7 +152,8 @@ impl Scheduler {
                     continue;
                 }
 
-                let policy = open.as_ref().filter(|_| head.is_none()).map(|it| &it.spec.queue);
+                let needs_head = head.is_none() && !self.is_at_overload_limit(&job);
+                let policy = open.as_ref().filter(|_| needs_head).map(|it| &it.spec.queue);
                 match self.queues.next_step(&job, tasks, policy, now) {
                     Some(TaskStep::Start(id)) => {
                         self.record(Change::Task(TaskChange::Start(job.clone(), id)));
@@ -163,7 +164,17 @@ impl Scheduler {
                     None => break,
                 }
             }
+
+            if let Some(known) = open {
+                self.watch_backlog(&known.spec);
+            }
         }
+    }
+
+    /// Whether a job that has overloaded its handler must wait for the end of an attempt.
+    pub(super) fn is_at_overload_limit(&self, job: &str) -> bool {
+        let limit = self.model.known(job).and_then(|it| self.queues.overload_limit(&it.spec));
+        limit.is_some_and(|limit| self.model.index.running_count(job) >= limit)
     }
 
     /// Lets the queue of a task judge the end of its attempt.
@@ -178,8 +189,8 @@ impl Scheduler {
         let Some(run) = run else { return Verdict::Ordinary };
         let Some(known) = self.model.known(&run.job) else { return Verdict::Ordinary };
 
-        let attempts = run.tries.map_or(0, |tries| tries.count);
-        let free_attempts = attempts.saturating_sub(run.failures + u32::from(run.losses));
+        let start = run.tries.map_or(now, |tries| tries.latest);
+        let running = self.model.index.running_count(&run.job);
 
         let mut losses = lost_attempts(run);
         if ending == Ending::Unknown && known.spec.queue != QueuePolicy::default() {
@@ -190,8 +201,12 @@ impl Scheduler {
 
         let status = self.reported.as_ref().and_then(|reported| reported.status);
         let retry_after = self.reported.as_ref().and_then(|reported| reported.retry_after);
-        let end = AttemptEnd { run: id, ending, cause, status, retry_after, losses, free_attempts };
+        let end =
+            AttemptEnd { run: id, ending, cause, status, retry_after, losses, start, running };
         let verdict = self.queues.judge(&known.spec, &end, now);
+        if ending != Ending::Succeeded {
+            self.set_demoted(id, matches!(verdict, Verdict::Throttled(_)));
+        }
 
         // The head has passed the pacer before this failure, which may have paused the queue.
         if ending == Ending::Failed
@@ -202,6 +217,17 @@ impl Scheduler {
             self.park_task(head);
         }
         verdict
+    }
+
+    /// Takes the priority from a task until the end of its next attempt, or gives it back.
+    fn set_demoted(&mut self, id: RunId, is_demoted: bool) {
+        let state = &self.model.state;
+        let Some(run) = state.run(id).filter(|run| run.is_demoted != is_demoted) else { return };
+        let task = state.tasks().of(&run.job).and_then(|tasks| tasks.details(id));
+
+        if task.is_some_and(|task| task.priority > 0) {
+            self.record(Change::Run(id, Run { is_demoted, ..run.clone() }.into()));
+        }
     }
 
     /// Moves the run of a task back into the table, and returns whether the run is that of a task.

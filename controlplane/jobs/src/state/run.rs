@@ -174,6 +174,10 @@ pub struct Run {
     /// `spec.queue`, which requires feature level 6.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub losses: u16,
+    /// Whether this task has lost its priority, since its latest attempt was throttled. Older
+    /// releases ignore this field.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_demoted: bool,
     /// Whether this failed run of a backfill no longer needs attention. Older releases ignore this
     /// field, and keep no such run beyond the history limits.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -253,6 +257,7 @@ impl Run {
             pipeline: None,
             task: None,
             losses: 0,
+            is_demoted: false,
             is_dismissed: false,
             repeats_failure: false,
         }

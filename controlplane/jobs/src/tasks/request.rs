@@ -5,7 +5,8 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use documents::schedule::{
-    InvalidTaskHeader, JobName, JobSpec, Variables, check_task_header, unsuitable_setting,
+    InvalidTaskHeader, JobName, JobSpec, QueuePolicy, Variables, check_task_header,
+    unsuitable_setting,
 };
 use jiff::{Span, SpanRelativeTo, Timestamp};
 use serde::de::{IgnoredAny, SeqAccess, Visitor};
@@ -22,7 +23,6 @@ use crate::state::RunId;
 pub const MAX_TASKS_PER_REQUEST: usize = 1_000;
 /// Maximum size of a request's JSON.
 pub const MAX_TASK_REQUEST_BYTES: usize = 4 << 20;
-const MAX_BODY_BYTES: usize = 256 << 10;
 /// Maximum length of a task's ID.
 pub const MAX_ID_BYTES: usize = 255;
 const MAX_HEADER_BYTES: usize = 8 << 10;
@@ -35,7 +35,8 @@ pub struct NewTask {
     /// Up to 255 bytes. A repeated ID of the same job starts nothing.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
-    /// The body of the HTTP request, or the standard input of the command; up to 256 KiB.
+    /// The body of the HTTP request, or the standard input of the command; up to the job's
+    /// `queue.maxBodySize`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub body: Option<String>,
     /// Values for parameters of the job.
@@ -95,8 +96,8 @@ pub(crate) fn bounded_tasks<'de, D: serde::Deserializer<'de>>(
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum InvalidTask {
-    #[error("body: expected at most {MAX_BODY_BYTES} bytes; pass large data by reference")]
-    BodyTooLarge,
+    #[error("body: expected at most {0} bytes; queue.maxBodySize allows up to 2mb")]
+    BodyTooLarge(usize),
     #[error("id: expected 1 to {MAX_ID_BYTES} bytes")]
     Id,
     #[error("headers: {0}")]
@@ -127,7 +128,7 @@ pub enum TaskError {
     JobFull { job: JobName, used: Usage, max: Usage },
     #[error("all jobs together may have {} tasks with {} MiB, and have {used}", max.tasks, max.bytes >> 20)]
     TableFull { used: Usage, max: Usage },
-    #[error("run {} was a task that is deleted, with its body; enqueue it again", .0.0)]
+    #[error("run {} was a task that is deleted, with its body; enqueue it again with a new ID, or free its ID with `corelane job purge JOB ID`", .0.0)]
     Deleted(RunId),
     #[error("{job} has no task '{}'", name.escape_debug())]
     NotFound { job: JobName, name: String },
@@ -142,7 +143,7 @@ impl TaskError {
         match self {
             Self::UnsuitableJob { .. } | Self::Deleted(_) | Self::Running(_) => 409,
             Self::NotFound { .. } => 404,
-            Self::TooManyInRequest | Self::Invalid(_, InvalidTask::BodyTooLarge) => 413,
+            Self::TooManyInRequest | Self::Invalid(_, InvalidTask::BodyTooLarge(_)) => 413,
             Self::Invalid(..) => 400,
             Self::JobFull { .. } | Self::TableFull { .. } => 429,
         }
@@ -237,9 +238,7 @@ impl NewTask {
     /// # Errors
     /// For the first invalid field.
     pub fn check(&self, now: Timestamp) -> Result<Millis, InvalidTask> {
-        if self.body.as_ref().is_some_and(|body| body.len() > MAX_BODY_BYTES) {
-            return Err(InvalidTask::BodyTooLarge);
-        }
+        self.check_body(QueuePolicy::MAX_BODY_LIMIT)?;
         if self.id.as_ref().is_some_and(|id| !(1..=MAX_ID_BYTES).contains(&id.len())) {
             return Err(InvalidTask::Id);
         }
@@ -255,6 +254,17 @@ impl NewTask {
             (Some(_), Some(_)) => return Err(InvalidTask::DelayAndTime),
         };
         Ok(if due > now { millis_not_before(due) - millis(now) } else { 0 })
+    }
+
+    /// Checks the size of the body.
+    ///
+    /// # Errors
+    /// If it exceeds `max_bytes`.
+    pub fn check_body(&self, max_bytes: usize) -> Result<(), InvalidTask> {
+        match &self.body {
+            Some(body) if body.len() > max_bytes => Err(InvalidTask::BodyTooLarge(max_bytes)),
+            _ => Ok(()),
+        }
     }
 
     fn check_headers(&self) -> Result<(), InvalidTask> {
@@ -308,10 +318,11 @@ impl Admission {
         let (mut runs, mut rows, mut added) = (Vec::new(), Vec::new(), Usage::default());
         let mut own_ids = HashMap::new();
         for (index, task) in tasks.iter().enumerate() {
-            let (id, delay) = (
-                task.id.as_deref().unwrap_or_default().as_bytes(),
-                task.check(now).map_err(|it| TaskError::Invalid(index, it))?,
-            );
+            let invalid = |reason| TaskError::Invalid(index, reason);
+            task.check_body(spec.queue.body_limit()).map_err(invalid)?;
+            let delay = task.check(now).map_err(invalid)?;
+
+            let id = task.id.as_deref().unwrap_or_default().as_bytes();
             let new = RunId(next.0 + rows.len() as u64);
             let first = id_key(job, id).map(|key| {
                 table.ids.get(key).unwrap_or_else(|| *own_ids.entry(key).or_insert(new))

@@ -175,7 +175,7 @@ impl JobTasks {
         match task.position() {
             Some((at, Some(_))) => _ = self.failed.insert((at, run), ()),
             Some((due, None)) => {
-                self.waiting.insert(Place { priority: task.fields().priority, due, run });
+                self.waiting.insert(Place { priority: task.current_priority(), due, run });
             }
             None => {}
         }
@@ -185,7 +185,7 @@ impl JobTasks {
         match task.position() {
             Some((at, Some(_))) => _ = self.failed.remove(&(at, run)),
             Some((due, None)) => {
-                self.waiting.remove(Place { priority: task.fields().priority, due, run });
+                self.waiting.remove(Place { priority: task.current_priority(), due, run });
             }
             None => {}
         }
@@ -362,7 +362,7 @@ impl Tasks {
     pub(crate) fn repeat(&mut self, job: &JobName, id: RunId, at: Timestamp) {
         let Some(run) = self.parked_of(job, id) else { return };
         let (phase, detail) = (Phase::Waiting(timestamp(millis(at))), "asked for once more".into());
-        self.park(id, &Run { phase, failures: 0, wait: None, detail, ..run });
+        self.park(id, &Run { phase, failures: 0, wait: None, is_demoted: false, detail, ..run });
     }
 
     /// Deletes a task that is no run. Unless it has failed, it counts as cancelled.

@@ -22,6 +22,10 @@ const PRIORITY_TAG: u8 = 2;
 /// Precedes the headers in the packed [`Fields`], if there are any. Requires feature level 6.
 const HEADERS_TAG: u8 = 3;
 
+/// Takes the place of the ending in the progress of a task that waits without its priority. Earlier
+/// releases know no such ending, and so read a waiting task.
+const DEMOTED: u64 = 64;
+
 /// The precedence of a task among those of its job. Higher numbers start first.
 pub(super) type Priority = u16;
 
@@ -176,6 +180,14 @@ impl Task {
         }
     }
 
+    /// The priority with which the task waits.
+    pub(super) fn current_priority(&self) -> Priority {
+        match &self.stage {
+            Stage::Parked(progress) if is_demoted(progress) => 0,
+            _ => self.fields().priority,
+        }
+    }
+
     pub(super) fn input(&self, run: RunId) -> TaskInput {
         let Fields { created, id, headers, body, .. } = self.fields();
         let name = match id {
@@ -211,10 +223,15 @@ fn take_position(rest: &mut &[u8]) -> (Millis, Option<Ending>) {
     (at, ending.and_then(|index| Ending::ALL.get(index)).copied())
 }
 
+fn is_demoted(mut progress: &[u8]) -> bool {
+    take_number(&mut progress);
+    take_number(&mut progress) == DEMOTED
+}
+
 /// Packs the progress of a run that waits or has ended.
 pub(super) fn pack_progress(run: &Run) -> Arc<[u8]> {
     let (at, ending) = match run.phase {
-        Phase::Waiting(at) => (millis_not_before(at), 0),
+        Phase::Waiting(at) => (millis_not_before(at), if run.is_demoted { DEMOTED } else { 0 }),
         Phase::Running => (0, 0),
         Phase::Ended(ending, at) => (millis(at), ending as u64 + 1),
     };
@@ -235,6 +252,8 @@ pub(super) fn pack_progress(run: &Run) -> Arc<[u8]> {
 }
 
 fn unpack_progress(mut rest: &[u8], run: &mut Run) {
+    run.is_demoted = is_demoted(rest);
+
     let rest = &mut rest;
     let (at, ending) = take_position(rest);
     run.phase = ending.map_or(Phase::Waiting(timestamp(at)), |it| Phase::Ended(it, timestamp(at)));

@@ -1,6 +1,7 @@
 //! Runs the attempt of an HTTP job.
 
-use std::net::SocketAddr;
+use std::io::ErrorKind;
+use std::net::{Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use documents::schedule::{HttpSpec, Target};
@@ -84,10 +85,23 @@ async fn exchange(
         peer.or_else(own).map_or_else(|| origin.host.clone(), |address| address.to_string())
     };
 
-    let request = request(assignment, http);
-    let request = request.map_err(|cause| RequestError::Invalid { server: server(None), cause })?;
+    let request = || {
+        request(assignment, http)
+            .map_err(|cause| RequestError::Invalid { server: server(None), cause })
+    };
     let resend = if assignment.may_resend { Resend::Once } else { Resend::Never };
-    let mut response = match context.client.send(&origin, request, resend).await {
+    let mut sent = context.client.send(&origin, request()?, resend).await;
+
+    // A handler on `localhost` may listen only on IPv6.
+    if sent.as_ref().is_err_and(is_refused) && http.url.host().eq_ignore_ascii_case("localhost") {
+        let origin = Origin { host: Ipv6Addr::LOCALHOST.to_string(), ..origin.clone() };
+        let second = context.client.send(&origin, request()?, resend).await;
+        if !second.as_ref().is_err_and(|error| error.peer.is_none()) {
+            sent = second;
+        }
+    }
+
+    let mut response = match sent {
         Ok(response) => response,
         Err(SendError { peer, cause }) => {
             return Err(RequestError::Send { server: server(peer), cause });
@@ -110,6 +124,10 @@ async fn exchange(
         status: Some(status.as_u16()).filter(|_| ending == Ending::Failed),
         ..AttemptResult::new(assignment.token, ending, format!("answered {status}"))
     })
+}
+
+fn is_refused(error: &SendError) -> bool {
+    matches!(&error.cause, HttpError::Io(cause) if cause.kind() == ErrorKind::ConnectionRefused)
 }
 
 fn origin(http: &HttpSpec, context: &Context) -> Result<Origin, NoListener> {

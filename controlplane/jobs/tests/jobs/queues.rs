@@ -9,7 +9,7 @@ use serde_json::json;
 use super::harness::{Harness, WORKER, document, job};
 use super::tasks::{counts, empty_tasks, enqueue, running};
 
-fn http_job(name: &str, fields: &str) -> String {
+pub(super) fn http_job(name: &str, fields: &str) -> String {
     document("ScheduledJob", name, &format!("http: {{url: 'http://10.0.0.7/'}}, {fields}"))
 }
 
@@ -330,24 +330,99 @@ fn a_new_scheduler_continues_the_streak_of_failures() {
 }
 
 #[test]
-fn a_task_that_alone_is_throttled_waits_ever_longer_and_is_reported() {
-    let mut harness = Harness::new(&[http_job("a", "queue: {rate: 1}")]);
-    enqueue(&mut harness, "a", json!([{"priority": 1}])).expect("room");
-    enqueue(&mut harness, "a", empty_tasks(200)).expect("room");
+fn a_throttled_task_loses_its_priority_until_it_is_repeated() {
+    let mut harness = Harness::new(&[http_job("a", "queue: {rate: 1}, maxActiveRuns: 1")]);
+    enqueue(&mut harness, "a", json!([{"priority": 5}, {"priority": 5}])).expect("room");
+    enqueue(&mut harness, "a", empty_tasks(3)).expect("room");
 
-    let mut throttled = 0;
-    for _ in 0..100 {
+    for run in [1, 2] {
         harness.after(1);
-        if running(&harness) == [1] {
-            respond(&mut harness, 429, None);
-            throttled += 1;
-        } else {
-            harness.end("a", Succeeded);
+        assert_eq!(running(&harness), [run]);
+        respond(&mut harness, 429, None);
+    }
+    harness.fail_over();
+
+    harness.after(1);
+    assert_eq!(running(&harness), [3]);
+    harness.end("a", Succeeded);
+
+    harness.scheduler.run_again(RunId(2), harness.now).expect("a waiting task");
+    harness.after(1);
+    assert_eq!(running(&harness), [2]);
+}
+
+#[test]
+#[ignore = "ci: slow"]
+fn tasks_that_are_always_throttled_stop_delaying_the_others() {
+    const THROTTLED: u64 = 50;
+
+    let mut harness = Harness::new(&[http_job("a", "queue: {rate: 1}")]);
+    enqueue(&mut harness, "a", empty_tasks(THROTTLED as usize)).expect("room");
+
+    let mut late_attempts = 0;
+    for second in 0..1_500 {
+        if second % 5 == 0 {
+            enqueue(&mut harness, "a", empty_tasks(1)).expect("room");
+        }
+        harness.after(1);
+
+        match running(&harness)[..] {
+            [run] if run <= THROTTLED => {
+                respond(&mut harness, 429, None);
+                late_attempts += u64::from(second >= 1_300);
+            }
+            [_] => _ = harness.end("a", Succeeded),
+            _ => {}
         }
     }
 
-    assert!(throttled < 20, "{throttled}");
-    assert!(harness.scheduler.health().failing_tasks["a"].starts_with("run 1 was throttled"));
+    assert!(late_attempts <= THROTTLED, "{late_attempts}");
+    assert_eq!(counts(&harness), [THROTTLED as usize, 0, 0]);
+    assert!(harness.scheduler.health().failing_tasks.contains_key("a"));
+}
+
+#[test]
+fn a_handler_that_throttles_all_tasks_gets_them_after_each_pause() {
+    let mut harness = Harness::new(&[http_job("a", "queue: {rate: 1}")]);
+    enqueue(&mut harness, "a", empty_tasks(2)).expect("room");
+    harness.after(0);
+    harness.end("a", Succeeded);
+    harness.after(1);
+
+    for _ in 0..20 {
+        respond(&mut harness, 429, Some(5));
+        assert_eq!(harness.after(4), "");
+        assert_eq!(harness.after(1), "a");
+    }
+}
+
+#[test]
+fn a_job_sets_the_limit_of_its_bodies() {
+    let mut harness = Harness::new(&[job("a", "queue: {maxBodySize: 2mb}"), job("b", "")]);
+
+    for (job, bytes, status) in
+        [("a", 2 << 20, None), ("a", (2 << 20) + 1, Some(413)), ("b", 300_000, Some(413))]
+    {
+        let task = json!([{"body": "x".repeat(bytes)}]);
+        assert_eq!(enqueue(&mut harness, job, task).err(), status, "{job} {bytes}");
+    }
+}
+
+#[test]
+fn each_queue_has_its_metrics_also_once_it_is_empty() {
+    let mut harness = Harness::new(&[job("a", "maxActiveRuns: 1"), job("b", "")]);
+    enqueue(&mut harness, "a", empty_tasks(4)).expect("room");
+    enqueue(&mut harness, "b", empty_tasks(1)).expect("room");
+    harness.after(0);
+    harness.end("a", Failed);
+    harness.end("b", Succeeded);
+    harness.after(7);
+
+    let [a, b] = &harness.scheduler.queue_metrics()[..] else { panic!("two queues") };
+    assert_eq!([a.counts.waiting, a.counts.running, a.counts.failed], [2, 1, 1]);
+    assert_eq!([a.oldest_age, b.oldest_age], [Duration::from_secs(7), Duration::ZERO]);
+    assert_eq!([a.attempts.failed, b.attempts.succeeded], [1, 1]);
+    assert_eq!(b.counts, Default::default());
 }
 
 #[test]

@@ -15,7 +15,7 @@ use crate::machine::Machine;
 use crate::peer::tests::endpoint;
 use crate::peer::{Authority, Service, Services, serve};
 use crate::snapshot::{FILE, load};
-use crate::{Group, NodeId, Settings, StateMachine};
+use crate::{Group, NodeId, Settings, SnapshotWriter, StateMachine};
 
 const SERVICE: u8 = 1;
 /// Size of the test snapshot. It is large enough to be sent in several writes.
@@ -30,8 +30,8 @@ impl StateMachine for Restored {
         Vec::new()
     }
 
-    fn snapshot(&self) -> Box<dyn FnOnce() -> Vec<u8> + Send> {
-        Box::new(|| vec![7; STATE_BYTES])
+    fn snapshot(&self) -> SnapshotWriter {
+        Box::new(|to| to.write_all(&vec![7; STATE_BYTES]))
     }
 
     fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {

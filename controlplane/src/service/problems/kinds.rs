@@ -83,7 +83,9 @@ kinds! {
     CERTIFICATE_EXPIRING "certificate_expiring" Warning: "Renew the certificate. With ACME, the log says why it was not renewed.";
     JOB_FAILED "job_failed" Warning: "Read `corelane job logs RUN`, and repeat the run with `corelane job run --again RUN`.";
     JOB_ABSENT "job_absent" Warning: "Load its document again, or drop its state with `corelane job forget JOB`.";
-    JOB_TASKS_FAILING "job_tasks_failing" Warning: "Repair the handler, and end the backoff with `corelane job retry JOB`. `queue.maxLostAttempts` stops a task that ends its workers.";
+    JOB_TASKS_FAILING "job_tasks_failing" Warning: "Repair the handler, and end the backoff with `corelane job retry JOB`. `maxActiveRuns` protects a handler that times out, and `queue.maxLostAttempts` stops a task that ends its workers.";
+    JOB_HANDLER_OVERLOADED "job_handler_overloaded" Warning: "Set the job's `maxActiveRuns` to the number of tasks that its handler serves at a time.";
+    WEBHOOKS_REJECTED "webhooks_rejected" Warning: "If they are genuine, correct the route's Secret (also white space around a key), `queue.maxBodySize` or the limits of the job, and have the sender deliver them again.";
     JOB_RUNS_DROPPED "job_runs_dropped" Warning: "Add workers or slots, or raise the job's priority. `corelane job backfill` starts the missing runs.";
     JOB_TASKS_HIGH "job_tasks_high" Warning: "Add workers, repeat or purge failed tasks, or raise maxTasks and maxTaskMebibytes. At the limit, new tasks are rejected.";
     JOB_WORKERS_SILENT "job_workers_silent" Warning: "Check the network between workers and nodes. Their runs are repeated elsewhere unless they return soon.";

@@ -45,6 +45,11 @@ pub(super) fn problems(subject: &str, health: &NodeHealth, now: u64) -> Vec<Prob
         let cause = "has not charged for responses that lacked a number in the last 10 minutes";
         kinds::USAGE_MISSING.problem(format!("Limit {limit}"), cause)
     }));
+    problems.extend(health.rejected_webhooks.iter().map(|(route, reasons)| {
+        let counts: Vec<_> = reasons.iter().map(|(why, n)| format!("{n} with {why}")).collect();
+        let cause = format!("has recently rejected webhooks: {}", counts.join(", "));
+        kinds::WEBHOOKS_REJECTED.problem(format!("Route {route}"), cause)
+    }));
     let rejected = |error: &String| kinds::RELOAD_REJECTED.problem(subject, error);
     problems.extend(health.reload_errors.iter().map(rejected));
     problems.extend(inode_problem(subject, health.used_inodes, health.total_inodes));
@@ -64,6 +69,7 @@ pub(super) fn problems(subject: &str, health: &NodeHealth, now: u64) -> Vec<Prob
     let jobs = [
         (kinds::JOB_FAILED, "has failed", &health.jobs.failed),
         (kinds::JOB_TASKS_FAILING, "has tasks that keep failing", &health.jobs.failing_tasks),
+        (kinds::JOB_HANDLER_OVERLOADED, "has overloaded its handler", &health.jobs.overloaded),
         (kinds::JOB_RUNS_DROPPED, "has dropped runs", &health.jobs.dropped),
         (kinds::JOB_BLOCKED, "cannot start", &health.jobs.blocked),
         (kinds::JOB_ABSENT, "is not in the configuration", &health.jobs.absent),

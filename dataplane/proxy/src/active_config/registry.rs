@@ -393,7 +393,7 @@ fn rule_plans(
             endpoints,
             paths: &inputs.paths,
             session_key: &inputs.session_key,
-            signing_keys: &inputs.auth.signing_keys,
+            auth: &inputs.auth,
             path_errors,
         };
         let filters = filters.map(|filters| {

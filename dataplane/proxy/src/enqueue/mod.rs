@@ -15,9 +15,10 @@ mod submission;
 
 use base::time::Nanos;
 use http_codec::Framing;
+use routing::config::RuleId;
 
 pub use plan::EnqueuePlan;
-pub use port::{BridgePort, FilterId, TaskPort, Ticket, task_ports};
+pub use port::{BridgePort, CommitExtension, FilterId, Rejection, TaskPort, Ticket, task_ports};
 pub use submission::Submission;
 
 use super::body_stream::{BodyStream, Source};
@@ -28,18 +29,36 @@ use super::phases::Stop;
 use super::rule_phases::{PhaseContext, PhaseResult};
 use super::views::BackendRequest;
 use super::{ActiveConfig, HttpProxy};
-use plan::MAX_BODY_BYTES;
 
 /// How long a request waits for the commit of its task.
 pub const COMMIT_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
 
-/// The run of a committed task, or the error that its client gets.
-pub type TaskOutcome = Result<u64, ProxyError>;
+/// How often a request checks whether the extension of its deadline still holds.
+const EXTENSION_STEP: Nanos = Nanos::SECOND;
+
+/// What the bridge has done with a valid request.
+#[derive(Debug)]
+pub enum Accepted {
+    /// Its task is committed as this run.
+    Task(u64),
+    /// It only tests the endpoint, and expects this text as the response.
+    Challenge(String),
+}
+
+/// The result of a request, or the error that its client gets.
+pub type TaskOutcome = Result<Accepted, ProxyError>;
 
 impl Exchange {
     #[inline]
     fn enqueue_plan(&self) -> Option<&std::sync::Arc<EnqueuePlan>> {
         self.routing.filters.as_ref()?.plan.enqueue.as_ref()
+    }
+
+    fn set_own_body(&mut self, content_type: &str, body: &str) {
+        if let Some(filtering) = &mut self.routing.filters {
+            filtering.state.response.add_default("Content-Type", content_type.as_bytes());
+            filtering.stream = Some(BodyStream::new(Source::whole(body.as_bytes().into())));
+        }
     }
 
     /// Tells the sender when to repeat a request that may succeed later.
@@ -58,6 +77,12 @@ impl ActiveConfig {
     pub fn has_enqueue_filter(&self) -> bool {
         self.rule_plans.iter().flat_map(|rule| &rule.filters).any(|plan| plan.enqueue.is_some())
     }
+
+    /// The `namespace/name` of the job for which a rule enqueues its requests.
+    pub fn enqueue_job(&self, rule: RuleId) -> Option<&str> {
+        let filters = self.rule_plans.get(rule.0 as usize)?.filters.as_ref()?;
+        Some(&filters.enqueue.as_ref()?.job)
+    }
 }
 
 /// The phase before the body is read: rejects a request whose head rules out a task.
@@ -71,7 +96,7 @@ pub(super) fn admit(cx: &PhaseContext<'_>) -> Result<(), ProxyError> {
     if headers.any(|(name, _)| name.eq_ignore_ascii_case(b"corelane-task-id")) {
         return Err(ProxyError::TaskLoop);
     }
-    if matches!(request.head.body, Framing::Length(len) if len > MAX_BODY_BYTES as u64) {
+    if matches!(request.head.body, Framing::Length(len) if len > plan.max_body_bytes as u64) {
         return Err(ProxyError::BodyTooLarge);
     }
 
@@ -124,8 +149,31 @@ impl HttpProxy {
         }
     }
 
+    /// Tells the bridge about an error response, if the request was meant to become a task.
+    pub(super) fn report_rejected_task(&mut self, id: ExchangeId, error: ProxyError) {
+        let plan = self.exchanges.peek(id).and_then(Exchange::enqueue_plan);
+
+        if let Some((plan, port)) = plan.zip(self.tasks.as_mut()) {
+            port.report(Rejection { plan: plan.clone(), error });
+        }
+    }
+
+    /// Gives up on the commit of a task, unless an upgrade has extended its deadline.
+    pub(super) fn commit_timed_out(&mut self, id: ExchangeId) {
+        let now = self.now.mono;
+        let extended = self.tasks.as_ref().map(TaskPort::extended_deadline);
+        let Some(deadline) = extended.filter(|deadline| *deadline > now) else {
+            return self.conclude_task(id, Err(ProxyError::TasksUnavailable));
+        };
+
+        if let Some(exchange) = self.exchanges.get(id) {
+            exchange.routing.wait = Some(Wait::Commit(deadline.min(now.after(EXTENSION_STEP))));
+        }
+        self.arm_exchange(id);
+    }
+
     /// Responds to a request that waits for the commit of its task.
-    pub(super) fn conclude_task(&mut self, id: ExchangeId, outcome: TaskOutcome) {
+    fn conclude_task(&mut self, id: ExchangeId, outcome: TaskOutcome) {
         let Some(exchange) = self.exchanges.get(id) else { return };
         if exchange.routing.wait.take_if(|wait| matches!(wait, Wait::Commit(_))).is_none() {
             return;
@@ -133,23 +181,26 @@ impl HttpProxy {
         self.io.buffers.put(&mut exchange.routing.held_head);
         exchange.deadlines.last_progress = self.now.mono;
 
-        let run = match outcome {
-            Ok(run) => run,
+        let status = match outcome {
+            Ok(Accepted::Task(run)) => {
+                exchange.record.set_run(run);
+                let Some(plan) = exchange.enqueue_plan() else { return };
+
+                let status = plan.settings.status;
+                if !matches!(status, 204 | 205) {
+                    exchange.set_own_body("application/json", &format!("{{\"run\": {run}}}\n"));
+                }
+                status
+            }
+            Ok(Accepted::Challenge(text)) => {
+                exchange.set_own_body("text/plain", &text);
+                200
+            }
             Err(error) => {
                 exchange.add_retry_after(error);
                 return self.respond_with_error(id, error);
             }
         };
-        exchange.record.set_run(run);
-
-        let Some(status) = exchange.enqueue_plan().map(|plan| plan.settings.status) else { return };
-        if let Some(filtering) = &mut exchange.routing.filters
-            && !matches!(status, 204 | 205)
-        {
-            let body = format!("{{\"run\": {run}}}\n");
-            filtering.state.response.add_default("Content-Type", b"application/json");
-            filtering.stream = Some(BodyStream::new(Source::whole(body.as_bytes().into())));
-        }
         self.respond_locally(id, Ok(status));
     }
 }

@@ -5,10 +5,13 @@
 //! ```
 //!
 //! Each submission gets exactly one outcome, also after its client has left, so neither ring overflows.
+//! A third ring tells the bridge about rejected requests.
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
+use base::time::Nanos;
 use driver::EventFd;
 use lock_free::channel::ring::{Receiver, Sender, ring};
 
@@ -18,6 +21,8 @@ use crate::exchange::ExchangeId;
 
 /// Maximum number of submissions of one shard without an outcome.
 const MAX_PENDING: usize = 2_048;
+/// Maximum number of rejections of one shard that the bridge has not read. Further ones go uncounted.
+const MAX_REJECTIONS: usize = 1_024;
 /// Memory for the submissions of a node. Each shard has an equal share.
 const MAX_NODE_BYTES: usize = 64 << 20;
 /// The least share of a shard.
@@ -40,6 +45,33 @@ pub struct Ticket {
     bytes: usize,
 }
 
+/// An error response to a request that was meant to become a task.
+#[derive(Debug)]
+pub struct Rejection {
+    /// The filter of the request's rule.
+    pub plan: Arc<EnqueuePlan>,
+    /// The error that the client got.
+    pub error: ProxyError,
+}
+
+/// A monotonic time before which no request gives up on its commit. An upgrade sets it, and all
+/// shards share it.
+#[derive(Clone, Debug, Default)]
+pub struct CommitExtension(Arc<AtomicU64>);
+
+impl CommitExtension {
+    /// Replaces the time, also with an earlier one.
+    pub fn set(&self, deadline: Nanos) {
+        self.0.store(deadline.0, Ordering::Relaxed);
+    }
+
+    /// The time, which has usually passed.
+    #[must_use]
+    pub fn deadline(&self) -> Nanos {
+        Nanos(self.0.load(Ordering::Relaxed))
+    }
+}
+
 /// A number of submissions with their size.
 #[derive(Clone, Copy, Debug, Default)]
 struct Usage {
@@ -58,6 +90,8 @@ struct Budget {
 pub struct TaskPort {
     submissions: Sender<Submission>,
     outcomes: Receiver<(Ticket, TaskOutcome)>,
+    rejections: Sender<Rejection>,
+    extension: CommitExtension,
     doorbell: EventFd,
     needs_wake: bool,
     budget: Budget,
@@ -67,16 +101,30 @@ pub struct TaskPort {
 pub struct BridgePort {
     submissions: Receiver<Submission>,
     outcomes: Sender<(Ticket, TaskOutcome)>,
+    rejections: Receiver<Rejection>,
 }
 
 /// Creates the rings for one of `shards` shards. `doorbell` wakes the bridge.
-pub fn task_ports(doorbell: EventFd, shards: usize) -> (TaskPort, BridgePort) {
+pub fn task_ports(
+    doorbell: EventFd,
+    extension: CommitExtension,
+    shards: usize,
+) -> (TaskPort, BridgePort) {
     let (submissions, inbox) = ring(MAX_PENDING);
     let (outbox, outcomes) = ring(MAX_PENDING);
+    let (rejections, reported) = ring(MAX_REJECTIONS);
     let budget = Budget::new((MAX_NODE_BYTES / shards).max(MIN_SHARD_BYTES));
 
-    let port = TaskPort { submissions, outcomes, doorbell, needs_wake: false, budget };
-    (port, BridgePort { submissions: inbox, outcomes: outbox })
+    let port = TaskPort {
+        submissions,
+        outcomes,
+        rejections,
+        extension,
+        doorbell,
+        needs_wake: false,
+        budget,
+    };
+    (port, BridgePort { submissions: inbox, outcomes: outbox, rejections: reported })
 }
 
 impl FilterId {
@@ -142,6 +190,14 @@ impl TaskPort {
         Ok(())
     }
 
+    pub(super) fn report(&mut self, rejection: Rejection) {
+        self.needs_wake |= self.rejections.push(Box::new(rejection)).is_ok();
+    }
+
+    pub(super) fn extended_deadline(&self) -> Nanos {
+        self.extension.deadline()
+    }
+
     /// Wakes the bridge once for all submissions of a turn.
     #[inline]
     pub(crate) fn flush(&mut self) {
@@ -171,6 +227,11 @@ impl BridgePort {
     /// Takes the oldest submission, which must get one [`Self::reply`].
     pub fn receive(&mut self) -> Option<Submission> {
         self.submissions.pop().map(|submission| *submission)
+    }
+
+    /// Takes the oldest report of a rejected request.
+    pub fn next_rejection(&mut self) -> Option<Rejection> {
+        self.rejections.pop().map(|rejection| *rejection)
     }
 
     /// Returns the outcome of a submission. The caller must wake the shard.

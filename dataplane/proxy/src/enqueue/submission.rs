@@ -8,7 +8,7 @@ use http_codec::Framing;
 use routing::config::enqueue::IdSource;
 use routing::config::template::{Part, Template, Variable};
 
-use super::plan::{EnqueuePlan, MAX_BODY_BYTES};
+use super::plan::EnqueuePlan;
 use super::port::{FilterId, Ticket};
 use crate::error::ProxyError;
 use crate::exchange::Exchange;
@@ -42,7 +42,7 @@ impl Submission {
     pub(super) fn from_request(cx: &PhaseContext<'_>, deadline: Nanos) -> Result<Self, ProxyError> {
         let filters = cx.exchange.routing.filters.as_ref().ok_or(ProxyError::NoFilter)?;
         let plan = filters.plan.enqueue.as_ref().ok_or(ProxyError::NoFilter)?;
-        let body = whole_body(cx.exchange, cx.routed.incoming.head.body)?;
+        let body = whole_body(cx.exchange, cx.routed.incoming.head.body, plan.max_body_bytes)?;
 
         let request = cx.client_request();
         let edited = BackendRequest::new(&request, &filters.state.request);
@@ -78,7 +78,11 @@ impl Submission {
 }
 
 /// Copies the body, since an error route may still need it.
-fn whole_body(exchange: &Exchange, framing: Framing) -> Result<Vec<u8>, ProxyError> {
+fn whole_body(
+    exchange: &Exchange,
+    framing: Framing,
+    max_bytes: usize,
+) -> Result<Vec<u8>, ProxyError> {
     let request = &exchange.request;
     let kept = exchange.routing.reroute.as_ref().map_or(&[][..], |state| state.kept_body());
     let in_memory = kept.len() + request.early_body.data.len();
@@ -88,7 +92,7 @@ fn whole_body(exchange: &Exchange, framing: Framing) -> Result<Vec<u8>, ProxyErr
     };
     let has_ended = request.is_complete || request.early_body.has_ended;
 
-    if len > MAX_BODY_BYTES {
+    if len > max_bytes {
         Err(ProxyError::BodyTooLarge)
     } else if has_ended && in_memory == len {
         Ok([kept, &request.early_body.data].concat())

@@ -81,7 +81,7 @@ pub(crate) struct PlanInputs<'a> {
     pub(crate) paths: &'a Arc<PathPolicy>,
     /// The secret that signs session cookies. Empty if the node has none.
     pub(crate) session_key: &'a SessionKey,
-    pub(crate) signing_keys: &'a credentials::SigningKeysByName,
+    pub(crate) auth: &'a credentials::AuthInputs,
     /// Collects an error message for each file or directory that a filter names but cannot use.
     pub(crate) path_errors: &'a mut Vec<String>,
 }
@@ -138,13 +138,12 @@ impl FilterPlan {
             .any(|variable| matches!(variable, Variable::Var(_)));
 
         let enqueue = filters.enqueues().next();
-        let enqueue =
-            enqueue.map(|it| EnqueuePlan::new(it, inputs.rule.route(), inputs.signing_keys));
+        let enqueue = enqueue.map(|it| EnqueuePlan::new(it, inputs.rule.route(), inputs.auth));
         let Filters { list, backends: mut own_lists, access, faults, retry, session, .. } = filters;
         let mut options = options_of(&list);
-        if enqueue.is_some() {
+        if let Some(enqueue) = &enqueue {
             let options = options.get_or_insert_default();
-            options.buffering = Some(EnqueuePlan::buffering(options.buffering));
+            options.buffering = Some(enqueue.buffering(options.buffering));
             // A task's body is read from memory.
             options.spooling = None;
         }

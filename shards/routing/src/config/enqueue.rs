@@ -43,10 +43,12 @@ pub struct Signature {
     pub scheme: SignatureScheme,
     /// The name of the Secret with the keys, in the route's namespace.
     pub secret: String,
+    /// Whether Slack's `url_verification` is answered instead of stored.
+    pub answers_challenge: bool,
 }
 
 /// A format of webhook signatures. All of them use HMAC-SHA256.
-#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq, Hash)]
 pub enum SignatureScheme {
     /// `X-Hub-Signature-256` signs the body.
     GitHub,
@@ -54,6 +56,43 @@ pub enum SignatureScheme {
     Stripe,
     /// `webhook-signature` signs `webhook-id`, `webhook-timestamp` and the body.
     StandardWebhooks,
+    /// One header signs a text that contains the body.
+    Hmac(HmacFormat),
+}
+
+/// The header of a signature, and the text that it signs. Header names are lowercase.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq, Hash)]
+pub struct HmacFormat {
+    /// The header with the signature.
+    pub header: String,
+    /// The text before the signature in that header.
+    pub prefix: String,
+    /// The encoding of the signature.
+    pub encoding: SignatureEncoding,
+    /// The header with the time of signing in Unix seconds, which must be recent.
+    pub timestamp_header: Option<String>,
+    /// The signed text before the body.
+    pub before_body: Vec<SignedPart>,
+    /// The signed text after the body.
+    pub after_body: Vec<SignedPart>,
+}
+
+/// How a header represents the bytes of a signature.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum SignatureEncoding {
+    /// Hexadecimal digits in either case.
+    Hex,
+    /// Base64 with the standard alphabet.
+    Base64,
+}
+
+/// A part of a signed text other than the body.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq, Hash)]
+pub enum SignedPart {
+    /// A fixed text.
+    Text(String),
+    /// The value of the header with this name.
+    Header(String),
 }
 
 impl Filters {

@@ -3,7 +3,7 @@
 use super::extension_filters::TEMPLATE;
 use crate::resources::formats::{DURATION, HEADER, NAME};
 use crate::resources::schema::{
-    Field, FieldType, Format, one_of, optional, required, with_default,
+    Field, FieldType, Format, one_of, optional, required, value_since, with_default,
 };
 
 static ID_FIELD: Format = Format {
@@ -13,20 +13,42 @@ static ID_FIELD: Format = Format {
     },
 };
 
+static SHORT_TEXT: Format =
+    Format { expect: "a text of at most 256 bytes", accepts: |text| text.len() <= 256 };
+
 static SECRET_REF_FIELDS: &[Field] =
     &[required("name", FieldType::Text(&NAME), "Name of a Secret in the route's namespace.")];
 
 static SIGNATURE_FIELDS: &[Field] = &[
     required(
         "scheme",
-        one_of(&["GitHub", "Stripe", "StandardWebhooks"]),
-        "Format of the signature.",
-    ),
+        one_of(&["GitHub", "Stripe", "StandardWebhooks", "Shopify", "Slack", "HMAC"]),
+        "Format of the signature. With HMAC, the further fields describe an HMAC-SHA256.",
+    )
+    .with_newer(&[value_since("Shopify", 7), value_since("Slack", 7), value_since("HMAC", 7)]),
     required(
         "secretRef",
         FieldType::Object(SECRET_REF_FIELDS),
         "Secret with up to 16 keys. Any of them may match, which allows rotation.",
     ),
+    optional("header", FieldType::Text(&HEADER), "Header with the signature.").since(7),
+    optional("prefix", FieldType::Text(&SHORT_TEXT), "Text before the signature, such as v0=.")
+        .since(7),
+    with_default("encoding", "Hex", one_of(&["Hex", "Base64"]), "Encoding of the signature.")
+        .since(7),
+    with_default(
+        "signedText",
+        "${body}",
+        FieldType::Text(&SHORT_TEXT),
+        "Signed text, with ${body} once, and optionally ${timestamp} and ${header:NAME}.",
+    )
+    .since(7),
+    optional(
+        "timestampHeader",
+        FieldType::Text(&HEADER),
+        "Header with the Unix seconds for ${timestamp}. They may be 5 minutes away.",
+    )
+    .since(7),
 ];
 
 static ENQUEUE_FIELDS: &[Field] = &[

@@ -147,6 +147,13 @@ static QUEUE: &[Field] = &[
         FieldType::List { of: &FieldType::Whole { least: 300, max: 599 }, least: 0 },
         "HTTP statuses with which a task fails at once, without a retry.",
     ),
+    with_default(
+        "maxBodySize",
+        "256kb",
+        FieldType::Bytes,
+        "Maximum size of a task's body, up to 2mb. Larger ones get 413.",
+    )
+    .since(7),
 ];
 
 const HISTORY: FieldType = FieldType::Whole { least: 0, max: 1_000 };
@@ -188,7 +195,8 @@ static SPEC: &[Field] = &[
         "false",
         FieldType::Bool,
         "On the first job of a graph: one notification at the end of each failed run names its \
-         failed steps, instead of one for each of them.",
+         failed steps, instead of one for each of them. On a queue: a burst of failed tasks gets a \
+         few notifications with their number.",
     ).since(5),
     optional(
         "overdueAfter",

@@ -1,10 +1,10 @@
 //! Reads the settings of the Enqueue filter.
 
-use routing::config::enqueue::{Enqueue, IdSource, Signature, SignatureScheme};
+use routing::config::enqueue::{Enqueue, IdSource};
 use routing::config::template::Template;
 
-use super::ModelReader;
 use super::filters::text;
+use super::{ModelReader, webhook_signature};
 use crate::resources::formats::{HEADER, duration};
 use crate::resources::tree::Node;
 use crate::schedule::{check_task_header, check_variable, is_own_header};
@@ -19,7 +19,7 @@ pub(super) fn read(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Opt
     let delay = text(node, "delay").and_then(|delay| duration(&delay));
     let status = reader.number(node, "status").map_or(DEFAULT_STATUS, |it| it.value as u16);
     let signature = match node.get("signature") {
-        Some(settings) => Some(signature(settings)?),
+        Some(settings) => Some(webhook_signature::read(path, settings, reader)?),
         None => None,
     };
 
@@ -89,14 +89,4 @@ fn parameters(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Vec<(Str
         parameters.extend(value.map(|value| (entry.key.clone(), value)));
     }
     parameters
-}
-
-fn signature(node: &Node) -> Option<Signature> {
-    let scheme = match node.get("scheme")?.text()? {
-        "GitHub" => SignatureScheme::GitHub,
-        "Stripe" => SignatureScheme::Stripe,
-        "StandardWebhooks" => SignatureScheme::StandardWebhooks,
-        _ => return None,
-    };
-    Some(Signature { scheme, secret: text(node.get("secretRef")?, "name")? })
 }

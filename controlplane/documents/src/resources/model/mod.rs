@@ -35,6 +35,7 @@ mod service;
 mod tcp_route;
 mod traffic_policy;
 mod url_options;
+mod webhook_signature;
 
 use std::collections::HashSet;
 use std::fmt;

@@ -204,7 +204,18 @@ fn queue_policy(spec: &Node, reader: &mut ModelReader<'_>) -> QueuePolicy {
         interval: count("rate").and_then(|rate| period.checked_div(rate)),
         max_lost_attempts: count("maxLostAttempts"),
         final_statuses: statuses.filter_map(|node| u16::try_from(node.whole()?).ok()).collect(),
+        max_body_bytes: queue.get("maxBodySize").and_then(|node| max_body_bytes(node, reader)),
     }
+}
+
+fn max_body_bytes(node: &Node, reader: &mut ModelReader<'_>) -> Option<usize> {
+    let size = node.text().map_or_else(|| node.whole(), bytes)?;
+
+    if !(1..=QueuePolicy::MAX_BODY_LIMIT as u64).contains(&size) {
+        reader.error(node.at, "spec.queue.maxBodySize: expected 1 byte to 2mb");
+        return None;
+    }
+    Some(size as usize)
 }
 
 pub(super) fn is_true(node: &Node, field: &str) -> bool {

@@ -1,0 +1,66 @@
+//! Tests the notifications about a queue as a whole.
+
+use jobs::Ending::{Failed, Succeeded};
+
+use super::harness::{Harness, job};
+use super::tasks::{empty_tasks, enqueue};
+
+fn queue(fields: &str) -> Harness {
+    Harness::new(&[job("a", &format!("notify: [{{url: 'http://chat/'}}], {fields}"))])
+}
+
+/// Delivers and returns the pending notifications.
+fn deliver(harness: &mut Harness) -> Vec<String> {
+    let pending = harness.scheduler.state().notifications().pending().clone();
+    pending.keys().for_each(|id| harness.scheduler.finish_notification(*id));
+
+    pending.values().map(|it| format!("{:?}: {}", it.incident.event, it.incident.cause)).collect()
+}
+
+#[test]
+fn notify_once_folds_a_burst_of_failures() {
+    let mut harness = queue("notifyOnce: true, maxActiveRuns: 1, overdueAfter: 1h");
+    enqueue(&mut harness, "a", empty_tasks(50)).expect("room");
+
+    let mut posted = Vec::new();
+    for second in 0..100 {
+        harness.after(1);
+        if second < 50 {
+            harness.end("a", Failed);
+        }
+        posted.extend(deliver(&mut harness));
+    }
+
+    let folded = |count| format!("Failed: {count} tasks have failed; the latest: exit");
+    assert_eq!(posted, ["Failed: exit".into(), folded(10), folded(30), folded(50)]);
+
+    harness.after(3_600);
+    enqueue(&mut harness, "a", empty_tasks(1)).expect("room");
+    harness.after(0);
+    harness.end("a", Failed);
+    assert_eq!(deliver(&mut harness), ["Failed: exit"]);
+}
+
+#[test]
+#[ignore = "ci: slow"]
+fn a_backlog_recovers_only_once_it_has_caught_up() {
+    for limit in ["maxActiveRuns: 1", "queue: {rate: 1}"] {
+        let mut harness = queue(limit);
+        let mut step = |tasks| {
+            enqueue(&mut harness, "a", empty_tasks(tasks)).expect("room");
+            if !harness.after(1).is_empty() {
+                harness.end("a", Succeeded);
+            }
+            deliver(&mut harness)
+        };
+
+        let growing: Vec<String> = (0..100).flat_map(|_| step(3)).collect();
+        assert!(matches!(&growing[..], [it] if it.starts_with("Overdue")), "{limit}: {growing:?}");
+
+        let draining: Vec<String> = (0..199).flat_map(|_| step(0)).collect();
+        assert!(draining.is_empty(), "{limit}: {draining:?}");
+
+        let caught_up: Vec<String> = (0..5).flat_map(|_| step(0)).collect();
+        assert_eq!(caught_up, ["Recovered: exit"], "{limit}");
+    }
+}
