@@ -24,6 +24,9 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(WATCH_SECONDS as u64 + 10)
 /// Minimum interval between logged failures. An outage fails every watch each second.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
+/// The longest path and query of a request. It leaves room for the path of the server's own URL.
+const MAX_TARGET_BYTES: usize = 32 << 10;
+
 pub(super) const NOT_FOUND: u16 = 404;
 pub(super) const CONFLICT: u16 = 409;
 
@@ -100,7 +103,7 @@ impl ApiClient {
         tracing::info!("watching the Kubernetes API server at {}", config.cluster_url);
         let kube = kube::Client::try_from(config)
             .map_err(|error| StartError::Credentials(error.to_string()))?;
-        Ok(Self { kube, stats, last_logged: Arc::default() })
+        Ok(Self { kube: with_bounded_urls(kube), stats, last_logged: Arc::default() })
     }
 
     pub(super) fn default_namespace(&self) -> &str {
@@ -160,6 +163,26 @@ impl ApiClient {
             tracing::warn!("Kubernetes: cannot {action}: {error}");
         }
     }
+}
+
+/// Makes a request with an overlong URL fail. The API server chooses continue tokens and resource
+/// versions, and kube panics if one of them makes a URL longer than 64 KiB.
+fn with_bounded_urls(client: kube::Client) -> kube::Client {
+    let namespace = client.default_namespace().to_owned();
+    let send = move |request: Request<kube::client::Body>| {
+        let client = client.clone();
+        let bytes = request.uri().path_and_query().map_or(0, |target| target.as_str().len());
+
+        async move {
+            if bytes > MAX_TARGET_BYTES {
+                let reason = format!("the API server has asked for a URL of {bytes} bytes");
+                return Err(kube::Error::Service(reason.into()));
+            }
+            client.send(request).await
+        }
+    };
+
+    kube::Client::new(tower::service_fn(send), namespace)
 }
 
 async fn read_kubeconfig(path: &Path) -> Result<kube::Config, kube::config::KubeconfigError> {

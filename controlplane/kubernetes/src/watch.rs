@@ -254,6 +254,41 @@ mod tests {
         }
     }
 
+    /// An API server whose first lists have continue tokens around the longest possible URL.
+    fn serve_long_tokens(listener: &TcpListener) {
+        let mut lengths = (65_300..65_600).step_by(100);
+
+        for mut stream in listener.incoming().flatten() {
+            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+            lines.take_while(|line| !line.is_empty()).for_each(drop);
+
+            let token = "t".repeat(lengths.next().unwrap_or(0));
+            let body = LIST.replace(r#""1""#, &format!(r#""1","continue":"{token}""#));
+            let head = format!("Connection: close\r\nContent-Length: {}", body.len());
+            let _ = write!(stream, "HTTP/1.1 200 OK\r\n{head}\r\n\r\n{body}");
+        }
+    }
+
+    #[test]
+    fn an_overlong_continue_token_restarts_the_list() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}/{}", listener.local_addr().unwrap(), "p".repeat(300));
+        std::thread::spawn(move || serve_long_tokens(&listener));
+        let stats = Arc::<Stats>::default();
+        let (sender, events) = flume::bounded(1);
+
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async {
+            let config = kube::Config::new(url.parse().unwrap());
+            let client = ApiClient::with_config(config, Duration::from_secs(60), stats.clone());
+            tokio::spawn(follow(client.unwrap(), Kind::Namespace, None, sender));
+
+            let event = events.recv_async().await.expect("the watch survives");
+            assert!(matches!(event, Event::Listed(Kind::Namespace, _)));
+        });
+        assert!(stats.errors() >= 3, "{} errors", stats.errors());
+    }
+
     #[test]
     fn silent_lists_and_watches_are_counted_and_retried() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
