@@ -308,6 +308,7 @@ const REMEDIES: &[(&str, &str)] = &[
     ("no_descriptor", "raise `ulimit -n` or `LimitNOFILE`"),
     ("no_port", "widen `net.ipv4.ip_local_port_range`"),
     ("too_many_clients", "raise `ulimit -n` or `LimitNOFILE`, or add a node"),
+    ("no_memory", "give the node more memory, or add a node"),
     ("draining", "send the request to another node"),
     ("truncated", "read the log of the backend"),
     ("stalled", "check the backend"),

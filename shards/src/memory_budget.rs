@@ -93,8 +93,10 @@ impl Allowance {
 
     /// Grants a share of the free memory to a shard that has just published `own_bytes`. Half of the
     /// free memory is not shared out, since the published figures lag by the other allowances.
-    pub(crate) fn renew(&self, budget: &MemoryBudget, own_bytes: u64, limit: u64) {
-        let free = limit.saturating_sub(budget.total());
+    ///
+    /// `max_bytes` is the lower one of `limit` and the node's ceiling.
+    pub(crate) fn renew(&self, budget: &MemoryBudget, own_bytes: u64, limit: u64, max_bytes: u64) {
+        let free = max_bytes.saturating_sub(budget.total());
         let share = free / (2 * budget.shards.len() as u64);
         let ceiling = own_bytes + share.min(MAX_ALLOWANCE_BYTES);
 

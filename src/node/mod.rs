@@ -4,6 +4,7 @@ pub(crate) mod cluster;
 pub(crate) mod config;
 pub(crate) mod enqueue;
 mod fragmentation;
+pub(crate) mod memory;
 pub(crate) mod observe;
 pub(crate) mod options;
 pub(crate) mod random;

@@ -222,6 +222,9 @@ pub(crate) struct ServeOptions {
     /// File with the output of `corelane cluster token`. Unlike --join, it hides the token from other users.
     #[arg(long, help_heading = CONTROL, value_name = "FILE", conflicts_with = "join", value_parser = join_file)]
     pub(crate) join_file: Option<(Join, PathBuf)>,
+    /// Join the cluster as a node that never gets keys, a vote or jobs. The role is fixed at the join.
+    #[arg(long, help_heading = CONTROL, conflicts_with_all = ["worker", "config", "proxy", "kubernetes"])]
+    pub(crate) proxy_only: bool,
     #[command(flatten)]
     pub(crate) bootstrap: crate::node::cluster::bootstrap::BootstrapOptions,
     /// SPIFFE trust domain of the service mesh. The first token with a role stores it in the cluster.
@@ -257,6 +260,10 @@ pub(crate) struct ServeOptions {
     /// the shards, unless all allowed cores are isolated.
     #[arg(long, help_heading = CPU, value_name = "LIST", value_parser = parse_cpus)]
     pub(crate) cpus: Option<CpuList>,
+    /// Memory of the whole process, such as 2gb; at least 64mb. From 95 % of it on, the largest consumer is
+    /// refused. Default: that of the container, or else of the machine. 0 turns these refusals off.
+    #[arg(long, help_heading = CPU, value_name = "BYTES", value_parser = memory_limit)]
+    pub(crate) memory_limit: Option<u64>,
     /// Maximum memory for keys and values, such as 512mb or 4gb. 0, the default, is no limit. Overrides a
     /// Keyspace document.
     #[arg(long, help_heading = CACHE, value_name = "BYTES", value_parser = bytes)]
@@ -587,6 +594,13 @@ pub(crate) fn label(text: &str) -> Result<(String, String), String> {
 pub(crate) fn bytes(text: &str) -> Result<u64, String> {
     documents::bytes(text)
         .ok_or_else(|| format!("expected bytes, as in 100000, 512mb or 4Gi, not '{text}'"))
+}
+
+fn memory_limit(text: &str) -> Result<u64, &'static str> {
+    const MIN_BYTES: u64 = 64 << 20;
+
+    let limit = documents::bytes(text).filter(|limit| *limit == 0 || *limit >= MIN_BYTES);
+    limit.ok_or("expected at least 64mb, as in 512mb or 4Gi, or 0")
 }
 
 /// The token in `CORELANE_JOIN`. A malformed one ends the process with a usage error.

@@ -10,12 +10,15 @@
 //! announce        the banner; after it, the node runs until it is shut down
 //! ```
 
+use std::net::TcpListener;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use dataplane::publish::Publisher;
+use driver::tls::TlsConfigs;
+
 use crate::node::cluster::mesh::MeshInbox;
 use crate::node::config::acme;
-use crate::node::observe::access_log;
 use crate::node::observe::logging::Log;
 use crate::node::options::ServeOptions;
 use crate::node::random::random;
@@ -23,10 +26,12 @@ use crate::node::redis_server::{RedisServerSetup, RunningServer};
 use crate::node::sentinel;
 use crate::node::signals::EarlyHangup;
 use crate::node::startup::announce::Announcement;
+use crate::node::startup::budgets::MemoryBudgets;
 use crate::node::startup::control_setup::{Control, ControlSetup, NodeServices};
 use crate::node::startup::crashes::RunMarker;
 use crate::node::startup::data_plane::{DataPlane, DataPlaneSetup};
 use crate::node::startup::key_sources::KeySources;
+use crate::node::startup::phase_options::{ControlOptions, PhaseOptions, TakeOverOptions};
 use crate::node::startup::prepare::Prepared;
 use crate::node::startup::storage::Journal;
 use crate::node::startup::telemetry::Telemetry;
@@ -41,6 +46,8 @@ const LOG_TARGET: &str = "corelane::serve";
 /// # Errors
 /// Returns a one-line message that says what is wrong and what to do.
 pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Result<(), String> {
+    MemoryBudgets::set_for_node(options.memory_limit);
+
     let mut inherited = Inheritance::receive(options)
         .map_err(|error| format!("cannot take over from the previous process: {error}"))?;
     serve(options, log, early, &mut inherited)
@@ -59,33 +66,35 @@ fn serve(
         return Ok(());
     }
 
+    let phases = PhaseOptions::new(options);
     let Prepared { shards, mut control, routes, max_connections, addresses, .. } = prepared;
     let cores = shards.cores.clone();
     let certificates = shards.certificates.clone();
-    let (telemetry, ports) = Telemetry::start(options, cores.len())?;
+    let (telemetry, ports) = Telemetry::start(phases.telemetry, cores.len())?;
 
     let setup = DataPlaneSetup { shards, routes, max_connections, telemetry: ports };
-    let (data, keys) = setup.start(options, inherited, &mut control, &addresses, log)?;
+    let (data, keys) = setup.start(phases.data_plane, inherited, &mut control, &addresses, log)?;
     let clients = data.shards.settings.subscribe().get().maxclients;
 
-    let mesh = Arc::new(MeshInbox::open(options, prepared.mesh_gateway, log)?);
+    let mesh = Arc::new(MeshInbox::open(phases.control.driver, prepared.mesh_gateway, log)?);
     let marker = mark_running(&data, inherited)?;
-    let mut node =
-        StartingNode::start_control(options, control, data, mesh, &marker, &telemetry, early)?;
+    let mut node = StartingNode::start_control(
+        &phases.control,
+        control,
+        data,
+        mesh,
+        &marker,
+        &telemetry,
+        early,
+    )?;
     if let Some(reason) = &addresses.no_cluster {
         tracing::warn!(target: LOG_TARGET, "no cluster ports: {reason}");
     }
 
-    let loaded = node.load(keys, options.redis_server.as_deref(), inherited)?;
+    let loaded = node.load(keys, phases.redis_server.as_deref(), inherited)?;
 
     node.take_over(inherited)?;
-    if let Some(listener) = prepared.sentinel {
-        let DataPlane { replication, shards, .. } = &node.data;
-        sentinel::start(listener, &options.replica, replication, shards, certificates)
-            .map_err(|error| format!("cannot start the Sentinel: {error}"))?;
-    }
-    let directory = node.data.storage.path.clone();
-    acme::start(options, &node.control.plane, directory, &node.control.orders)?;
+    node.start_sole_services(phases.take_over, prepared.sentinel, certificates)?;
 
     // Flush so that all startup messages precede `ready`.
     log.flush();
@@ -93,9 +102,9 @@ fn serve(
         choice: &node.data.shards.driver,
         shards: &cores,
         clients,
-        password: options.requirepass_file.as_deref(),
-        format: options.log.format,
-        to_stderr: access_log::is_stdout(options.access_log.as_deref()),
+        password: phases.banner.password_file.as_deref(),
+        format: phases.banner.format,
+        to_stderr: phases.banner.to_stderr,
     });
     inherited.report_ready();
 
@@ -133,7 +142,7 @@ struct LoadedKeys {
 
 impl StartingNode {
     fn start_control(
-        options: &ServeOptions,
+        options: &ControlOptions,
         setup: ControlSetup,
         data: DataPlane,
         mesh: Arc<MeshInbox>,
@@ -205,6 +214,22 @@ impl StartingNode {
         self.requests.watch(shards)?;
         inherited.take_over(shards, &self.mesh, &self.control.orders, limits, served);
         Ok(())
+    }
+
+    /// Starts the services that only one process of a node may run: the Sentinel and ACME.
+    fn start_sole_services(
+        &self,
+        options: TakeOverOptions,
+        sentinel: Option<TcpListener>,
+        certificates: Publisher<TlsConfigs>,
+    ) -> Result<(), String> {
+        let DataPlane { replication, shards, storage, .. } = &self.data;
+
+        if let Some(listener) = sentinel {
+            sentinel::start(listener, &options.sentinel, replication, shards, certificates)
+                .map_err(|error| format!("cannot start the Sentinel: {error}"))?;
+        }
+        acme::start(options.acme, &self.control.plane, storage.path.clone(), &self.control.orders)
     }
 
     /// Serves until the node is shut down or upgraded.

@@ -78,6 +78,10 @@ pub(super) struct JobState {
     pub(super) outboxes: Outboxes,
     /// The disk space of the output of this node's worker.
     pub(super) output_space: Arc<OutputSpace>,
+    /// The commands of this node's worker, if it shares their fate.
+    pub(super) commands: Arc<crate::worker::CommandWatch>,
+    /// Whether this node's worker offers the slots in `options`.
+    pub(super) has_slots: AtomicBool,
     pub(super) relay: Relay,
     idle_peers: Mutex<IdlePeers>,
     /// Whether the job documents are loaded. Calls can arrive earlier.
@@ -118,9 +122,12 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl JobState {
     pub(super) fn new(options: ServiceOptions) -> Self {
         let output_dir = output_dir(&options);
+        let commands = options.offer.shares_fate.then(crate::worker::CommandWatch::new);
 
         Self {
             output_space: OutputSpace::new(output_dir, options.protected_paths.clone()),
+            commands: Arc::new(commands.unwrap_or_default()),
+            has_slots: AtomicBool::new(true),
             options,
             documents: Mutex::default(),
             scheduler: Mutex::default(),

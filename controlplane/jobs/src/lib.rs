@@ -91,15 +91,16 @@ pub use state::{
 };
 pub use submissions::Submission;
 pub use tasks::backup::{ExportedTasks, RestoreProgress, TaskCursor};
+pub use tasks::memory::{TASK_MEMORY, TaskMemory};
 pub use tasks::{
     InvalidTask, MAX_ID_BYTES, MAX_TASK_REQUEST_BYTES, MAX_TASKS_PER_REQUEST, NewTask, Rows,
     TaskChange, TaskError, TaskInput, Tasks, check_tasks,
 };
 pub use unknown_fields::{UnknownField, check_fields};
-pub use usage::JobUsage;
+pub use usage::{JobRefusals, JobUsage};
 pub use worker::{
-    LAUNCH, OwnListeners, Preparation, REAP, Trusted, become_command, find_container_engine,
-    memory_limit, reap, refused_user,
+    LAUNCH, OwnListeners, Preparation, REAP, SharedFate, Trusted, become_command,
+    find_container_engine, memory_group, memory_limit, reap, refused_user,
 };
 
 /// A hash map with a fast hasher, for tables that are read several times per job run. The default

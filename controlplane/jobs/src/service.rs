@@ -210,6 +210,11 @@ impl JobService {
         *lock(&self.shared.own_listeners) = listeners;
     }
 
+    /// Makes this node's worker take no attempts. Call it before the node joins its cluster.
+    pub fn withdraw_slots(&self) {
+        self.shared.has_slots.store(false, Ordering::Relaxed);
+    }
+
     /// Scheduler statistics for the metrics endpoint.
     #[must_use]
     pub fn metrics(&self) -> JobMetrics {
@@ -295,6 +300,7 @@ impl JobService {
                 identity: identity.to_owned(),
                 own_listeners: self.shared.own_listeners.clone(),
                 reaper: Default::default(),
+                commands: self.shared.commands.clone(),
                 engine: find_container_engine(),
                 allowed_volumes: options.offer.volumes.clone(),
                 workspaces: Workspaces::new(&self.shared.output_dir(), identity),

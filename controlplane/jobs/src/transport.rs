@@ -88,7 +88,10 @@ impl Transport for NodeTransport {
     const IS_LIGHT: bool = false;
 
     fn offer(&self) -> Offer {
-        self.shared.options.offer.clone()
+        let offer = self.shared.options.offer.clone();
+        let has_slots = self.shared.has_slots.load(std::sync::atomic::Ordering::Relaxed);
+
+        if has_slots { offer } else { Offer { commands: 0, requests: 0, ..offer } }
     }
 
     fn timeout(&self) -> Duration {

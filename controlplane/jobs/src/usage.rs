@@ -1,36 +1,81 @@
-//! The memory and the disk space that jobs use on this node.
+//! The memory, descriptors and disk space that jobs use on this node.
+
+use documents::schedule::JobName;
 
 use crate::service::JobService;
 use crate::tasks::Usage;
+use crate::tasks::memory::TASK_MEMORY;
+use crate::worker::descriptor_share;
 
 /// What jobs use of the resources that they share with the node's other systems.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct JobUsage {
     /// The size of the bodies, headers, parameters and IDs of all tasks.
     pub task_bytes: u64,
     /// The limit of `task_bytes`, for jobs that set none of their own.
     pub max_task_bytes: u64,
+    /// The memory of all tasks, with their records.
+    pub task_memory: u64,
+    /// The requests with new tasks that were refused for lack of memory.
+    pub refused_tasks: JobRefusals,
     /// The disk space of the output of attempts that have ended.
     pub output_bytes: u64,
-    /// The number of attempts whose output was truncated for lack of disk space.
-    pub truncated_outputs: u64,
+    /// The outputs that were deleted early or truncated for lack of disk space.
+    pub lost_outputs: JobRefusals,
+    /// The descriptors of the running attempts.
+    pub attempt_descriptors: u64,
+    /// How often an attempt has waited for descriptors.
+    pub delayed_attempts: JobRefusals,
+    /// The resident memory of the running commands, if they share the node's fate.
+    pub command_bytes: u64,
+    /// The commands that the node has killed for lack of memory.
+    pub killed_commands: JobRefusals,
+}
+
+/// How often jobs were refused a resource.
+#[derive(Clone, Debug, Default)]
+pub struct JobRefusals {
+    /// The number since the start.
+    pub count: u64,
+    /// The job that holds most of the resource.
+    pub job: Option<JobName>,
 }
 
 impl JobService {
     /// The current usage. Never waits for the disk.
     #[must_use]
     pub fn usage(&self) -> JobUsage {
-        // Each member keeps all tasks, but only the scheduler has metrics.
-        let task_bytes = match self.shared.member.get() {
-            Some(member) => member.machine.state().tasks().usage().bytes,
-            None => self.shared.metrics().tasks.bytes,
-        };
+        let tasks = self.task_usage();
+        let output = &self.shared.output_space;
+        let commands = &self.shared.commands;
+        let (attempt_descriptors, delayed_attempts) = descriptor_share::usage();
 
         JobUsage {
-            task_bytes: task_bytes as u64,
+            attempt_descriptors,
+            delayed_attempts,
+            task_bytes: tasks.bytes as u64,
             max_task_bytes: Usage::default_max().bytes as u64,
-            output_bytes: self.shared.output_space.bytes(),
-            truncated_outputs: self.shared.output_space.truncated_outputs(),
+            task_memory: tasks.memory() as u64,
+            refused_tasks: JobRefusals {
+                count: TASK_MEMORY.refusals(),
+                job: TASK_MEMORY.largest_job(),
+            },
+            output_bytes: output.bytes(),
+            lost_outputs: JobRefusals { count: output.lost_outputs(), job: output.main_writer() },
+            command_bytes: commands.resident_bytes(),
+            killed_commands: commands.kills(),
+        }
+    }
+
+    fn task_usage(&self) -> Usage {
+        // Each member keeps all tasks, but only the scheduler has metrics.
+        match self.shared.member.get() {
+            Some(member) => member.machine.state().tasks().usage(),
+            None => {
+                let tasks = self.shared.metrics().tasks;
+                let count = tasks.counts.waiting + tasks.counts.running + tasks.counts.failed;
+                Usage { tasks: count, bytes: tasks.bytes }
+            }
         }
     }
 }

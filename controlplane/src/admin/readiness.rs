@@ -33,6 +33,8 @@ fn node_fault(source: &dyn Source, control: &ControlPlane) -> Option<&'static st
         Some("waiting for the Kubernetes API server")
     } else if !source.ready() {
         Some("draining")
+    } else if control.is_removed() {
+        Some("removed from the cluster")
     } else if control.is_unfit() {
         Some("not getting the changes of the cluster")
     } else {

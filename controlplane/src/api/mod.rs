@@ -82,6 +82,9 @@ pub struct RollbackRequest {
 pub struct MembersRequest {
     /// The membership change.
     pub change: Management,
+    /// Allows a failover to a replica whose `maxmemory` is too small for the keys.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
 }
 
 /// Response of `GET /api/v1/process`.

@@ -21,6 +21,9 @@ pub struct Budget {
     pub refused_total: Option<u64>,
     /// The same for the last ten seconds.
     pub recently_refused: u64,
+    /// The Service or job that holds most, such as `Job mail`, while the consumer is refused.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub holder: Option<String>,
 }
 
 impl Budget {
@@ -49,6 +52,12 @@ impl Budget {
     #[must_use]
     pub fn refused(self, total: u64) -> Self {
         Self { refused_total: Some(total), ..self }
+    }
+
+    /// Names the Service or job that holds most.
+    #[must_use]
+    pub fn held_by(self, holder: Option<String>) -> Self {
+        Self { holder, ..self }
     }
 
     /// Formats an amount of this budget's resource.

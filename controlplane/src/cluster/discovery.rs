@@ -5,7 +5,6 @@
 //! node joins under a new node ID, and the leader removes its former ID, whose votes were lost.
 
 use std::io;
-use std::net::TcpListener;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,7 +16,7 @@ use raft::peer::{Fingerprint, PeerState, ProbeResponder, SharedSecret, fingerpri
 
 use super::Cluster;
 use super::files::Saved;
-use super::join::{Credential, request_admission};
+use super::join::{Applicant, Credential, request_admission};
 use super::member::{Management, Member};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
@@ -96,7 +95,7 @@ impl Discovery {
     pub(crate) fn run(
         &self,
         directory: &Path,
-        (listener, host): (&TcpListener, Option<String>),
+        applicant: &Applicant<'_>,
         has_configuration: bool,
     ) -> io::Result<Discovered> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -108,6 +107,13 @@ impl Discovery {
         });
         let may_bootstrap = self.peers.first() == Some(&self.name)
             || has_configuration && self.peers.contains(&self.name);
+        if may_bootstrap && applicant.is_proxy_only {
+            return Err(io::Error::other(
+                "a node with --proxy-only cannot be the first of a cluster",
+            ));
+        }
+
+        let listener = applicant.listener;
         listener.set_nonblocking(true)?;
         let discovered = runtime.block_on(async {
             tokio::spawn(Arc::new(responder).serve(listener.try_clone()?.try_into()?));
@@ -123,7 +129,7 @@ impl Discovery {
                     ),
                     Decision::Join(members) => {
                         is_joining.store(true, Ordering::Release);
-                        match self.join_any(members, directory, (listener, &host)).await {
+                        match self.join_any(members, directory, applicant).await {
                             Ok(saved) => return Ok(Discovered::Joined(saved)),
                             Err(reason) => reason,
                         }
@@ -160,12 +166,12 @@ impl Discovery {
         &self,
         members: Vec<(String, Fingerprint)>,
         directory: &Path,
-        (listener, host): (&TcpListener, &Option<String>),
+        applicant: &Applicant<'_>,
     ) -> Result<Saved, String> {
         let mut errors = Vec::new();
         for member in members {
             let credential = Credential::Secret(&self.secret);
-            match request_admission(directory, member, credential, listener, host.clone()).await {
+            match request_admission(directory, member, credential, applicant).await {
                 Ok(saved) => return Ok(saved),
                 Err(error) => errors.push(error),
             }

@@ -52,6 +52,9 @@ pub(super) const INSTANCE_ZONES: Feature = Feature { name: "the zone of a sideca
 /// Older nodes would read the random bits of an epoch as its set and its number.
 pub(super) const UNIQUE_EPOCHS: Feature = Feature { name: "epochs with a random part", level: 6 };
 
+/// Older nodes would give such a node keys and a vote.
+pub(super) const PROXY_ONLY: Feature = Feature { name: "--proxy-only", level: 7 };
+
 /// Whether a document of this kind uses a feature that nodes with feature level (compatibility
 /// version) `level` do not support.
 pub fn exceeds_level(kind: &str, document: &Value, level: u32) -> bool {

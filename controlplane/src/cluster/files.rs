@@ -29,6 +29,9 @@ pub(crate) struct Saved {
     /// The host name advertised to other nodes, if `--peer` gave a name instead of an IP address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) host: Option<String>,
+    /// Whether the node has joined with `--proxy-only`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) proxy_only: bool,
 }
 
 /// The `cluster` subdirectory of a data directory.

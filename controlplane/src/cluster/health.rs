@@ -32,6 +32,10 @@ pub struct NodeHealth {
     pub resources: Resources,
     /// The use of memory, descriptors and disk by each consumer.
     pub budgets: Vec<Budget>,
+    /// Whether writes were recently refused because the node had no memory left, below `maxmemory`.
+    pub keys_lack_memory: bool,
+    /// The memory of the cgroup or machine, if other programs have used nearly all of it.
+    pub crowded_memory: Option<Usage>,
     /// The node's starts after a crash in the last ten minutes.
     pub recent_crashes: u32,
     /// The inodes in use on the file system of the data directory.
@@ -78,7 +82,7 @@ pub struct DiskStall {
 /// Something that a node's host lacks. The node works without it, with a fallback or a lower limit.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct HostWarning {
-    /// `ca_certificates`, `open_files`, `memory_mappings` or `system_call`. Later releases may add
+    /// `ca_certificates`, `open_files`, `memory_mappings`, `system_call` or `shared_fate`. Later releases may add
     /// kinds.
     pub kind: String,
     /// What is missing, and the effect on the node.

@@ -18,9 +18,10 @@ use serde::{Deserialize, Serialize};
 
 use super::NODES;
 use super::advertised;
+use super::features::PROXY_ONLY;
 use super::files::{Files, Saved};
 use super::machine::{Command, Response};
-use super::member::{JOIN, Member, lock};
+use super::member::{JOIN, JOIN_PROXY_ONLY, Member, ONLY_MEMBERS, lock};
 
 /// How long the cluster may take to admit a node.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -100,6 +101,15 @@ impl JoinRequest {
     }
 }
 
+/// A node that wants to join.
+pub(crate) struct Applicant<'a> {
+    /// The node's peer port.
+    pub(crate) listener: &'a TcpListener,
+    /// The host name that other nodes should use instead of an IP address.
+    pub(crate) host: Option<String>,
+    pub(crate) is_proxy_only: bool,
+}
+
 /// The credential with which a node joins.
 pub(super) enum Credential<'a> {
     Token(&'a JoinToken),
@@ -131,6 +141,7 @@ impl Member {
         &self,
         caller: Caller,
         request: JoinRequest,
+        is_proxy_only: bool,
     ) -> Result<Admission, String> {
         self.authorize(&request)?;
         let status = self.group.status();
@@ -147,6 +158,9 @@ impl Member {
                 "the cluster uses features that this version of Corelane lacks; upgrade it".into(),
             );
         }
+        if is_proxy_only {
+            self.require_feature(PROXY_ONLY).await.map_err(|error| error.to_string())?;
+        }
         if status.members.len() == 1 {
             self.take_address(caller.reached).await?;
         }
@@ -155,8 +169,9 @@ impl Member {
         if request.proof.is_some() {
             self.remove_predecessors(&address, &status).await?;
         }
+        let new_node = if is_proxy_only { Command::NewProxyNode } else { Command::NewNode };
         let response =
-            self.commit_with_retry(&Command::NewNode).await.map_err(|error| error.to_string())?;
+            self.commit_with_retry(&new_node).await.map_err(|error| error.to_string())?;
         let Response::Node(node) = response else {
             return Err("the cluster gives no number".into());
         };
@@ -238,22 +253,21 @@ pub(crate) fn check_join(directory: &Path, join: &Join, saved: &Saved) -> Result
     Ok(())
 }
 
-/// Joins a cluster and stores the new identity. `listener` is this node's peer port.
+/// Joins a cluster and stores the new identity.
 ///
 /// # Errors
 /// If the cluster is unreachable or rejects the token.
 pub(crate) fn join(
     directory: &Path,
     join: &Join,
-    listener: &TcpListener,
-    host: Option<String>,
+    applicant: &Applicant<'_>,
 ) -> Result<Saved, String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let (member, token) =
         ((join.address.clone(), join.token.authority), Credential::Token(&join.token));
     runtime
         .map_err(|error| error.to_string())?
-        .block_on(request_admission(directory, member, token, listener, host))
+        .block_on(request_admission(directory, member, token, applicant))
 }
 
 /// Joins through the member at `address`, whose CA has the fingerprint `authority`.
@@ -261,11 +275,14 @@ pub(super) async fn request_admission(
     directory: &Path,
     (mut address, authority): (String, Fingerprint),
     credential: Credential<'_>,
-    listener: &TcpListener,
-    host: Option<String>,
+    applicant: &Applicant<'_>,
 ) -> Result<Saved, String> {
+    let host = applicant.host.clone();
+    let proxy_only = applicant.is_proxy_only;
+    let rpc = if proxy_only { JOIN_PROXY_ONLY } else { JOIN };
+
     let text = |error: std::io::Error| error.to_string();
-    let listen = listener.local_addr().map_err(text)?;
+    let listen = applicant.listener.local_addr().map_err(text)?;
     let key = NodeKey::create()?;
     let mut request = JoinRequest {
         token: String::new(),
@@ -285,14 +302,19 @@ pub(super) async fn request_admission(
     }
     let body = serde_json::to_vec(&request).map_err(|error| error.to_string())?;
     for _ in 0..HOPS {
-        let call = call_before_joining(&address, authority, (NODES, JOIN), &body, TIMEOUT);
-        let response = call.await.map_err(|error| format!("{address}: {error}"))?;
+        let call = call_before_joining(&address, authority, (NODES, rpc), &body, TIMEOUT);
+        let response = call.await.map_err(|error| match error.to_string() {
+            reason if reason.contains(ONLY_MEMBERS) => {
+                format!("--proxy-only needs a newer version of Corelane at {address}; upgrade all nodes first")
+            }
+            reason => format!("{address}: {reason}"),
+        })?;
         match serde_json::from_slice(&response).map_err(|error| error.to_string())? {
             Admission::Ask(leader) => address = leader,
             Admission::Admitted { node, authorities, certificate, until_ms, address, trust } => {
                 let key = key.to_der();
                 let identity = Identity { node, authorities, certificate, until_ms, key };
-                let saved = Saved { identity, listen, address, trust, host };
+                let saved = Saved { identity, listen, address, trust, host, proxy_only };
                 Files::new(directory).and_then(|files| files.save(&saved)).map_err(text)?;
                 return Ok(saved);
             }

@@ -31,6 +31,8 @@ pub(super) enum Command {
     Adopt(ConfigState),
     /// Allocates an ID for a new node.
     NewNode,
+    /// Like `NewNode`, for a node that never gets keys, a vote or jobs.
+    NewProxyNode,
     /// Sets whether a node hands its rate limit buckets over, ahead of its removal.
     Leaving(NodeId, bool),
     /// Marks a node as removed, so that its calls are rejected.
@@ -94,6 +96,9 @@ pub(super) struct Replicated {
     /// The nodes that hand their rate limit buckets over, ahead of their removal.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) leaving: BTreeSet<NodeId>,
+    /// The nodes that have joined with `--proxy-only`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) proxy_only: BTreeSet<NodeId>,
     #[serde(default)]
     pub(super) trust: Trust,
     /// The CAs of a lost cluster that workloads trust in place of this one's first CA.
@@ -173,6 +178,11 @@ impl Replicated {
         response
     }
 
+    fn allocate_node(&mut self) -> NodeId {
+        self.numbers = self.numbers.max(super::FIRST_NODE) + 1;
+        self.numbers
+    }
+
     /// Whether this state includes the command that allocated a node's ID.
     pub(super) fn knows_node(&self, node: NodeId) -> bool {
         node <= self.numbers.max(super::FIRST_NODE)
@@ -249,9 +259,11 @@ impl ConfigMachine {
                 Response::Revision(state.configuration.revision())
             }
             Command::Inherit(inheritance) => state.inherit(inheritance),
-            Command::NewNode => {
-                state.numbers = state.numbers.max(super::FIRST_NODE) + 1;
-                Response::Node(state.numbers)
+            Command::NewNode => Response::Node(state.allocate_node()),
+            Command::NewProxyNode => {
+                let node = state.allocate_node();
+                state.proxy_only.insert(node);
+                Response::Node(node)
             }
             Command::Leaving(node, is_leaving) => {
                 match is_leaving {
@@ -297,6 +309,8 @@ impl StateMachine for ConfigMachine {
         };
         if let Some(map) = &mut self.state.replica_map {
             map.has_unique_epochs = self.state.feature_level >= UNIQUE_EPOCHS.level;
+            // No placement gives keys to a draining node.
+            map.draining.extend(&self.state.proxy_only);
         }
 
         self.watched.send_replace(self.state.clone());

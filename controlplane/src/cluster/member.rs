@@ -31,6 +31,9 @@ use crate::cluster::{CertificateRequest, IssuedCertificate};
 
 /// The RPC number of a join request. RPC numbers are part of the protocol between nodes.
 pub(super) const JOIN: u8 = 1;
+/// Like [`JOIN`], with `--proxy-only`. An older release would ignore a field of the request, and admit
+/// a full member. It rejects this call.
+pub(super) const JOIN_PROXY_ONLY: u8 = 12;
 const DECIDE: u8 = 2;
 pub(super) const REPORT: u8 = 3;
 const STATUS: u8 = 4;
@@ -63,6 +66,9 @@ const UNCONFIRMED: Duration = Duration::from_secs(1);
 const REMOVED: &str = "this node was removed from its cluster: it goes on with the configuration that it \
     has, and gets no changes. To let it join again, stop it, and run `corelane cluster leave` with its data \
     directory";
+
+/// The response to a call that a node without a certificate may not make.
+pub(super) const ONLY_MEMBERS: &str = "only members of the cluster may ask for this";
 
 /// Why a command was not committed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -141,6 +147,11 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Member {
     pub(super) fn id(&self) -> NodeId {
         lock(&self.saved).identity.node
+    }
+
+    /// The nodes that never get keys, a vote or jobs.
+    pub(super) fn proxy_only_nodes(&self) -> BTreeSet<NodeId> {
+        self.replicated.borrow().proxy_only.clone()
     }
 
     /// Whether this node is the leader and a majority has recently confirmed that.
@@ -447,6 +458,9 @@ impl Member {
 
         let mut voters: BTreeSet<NodeId> = status.voters.clone();
         match change {
+            Management::Promote(_) if self.proxy_only_nodes().contains(&node) => {
+                Err(format!("node {node} has joined with --proxy-only, and so gets no vote"))
+            }
             Management::Promote(_) if !is_here => {
                 Err(format!("node {node} does not respond, so its vote would delay the others"))
             }
@@ -495,14 +509,15 @@ impl Member {
         call: u8,
         body: &[u8],
     ) -> Result<Vec<u8>, CallRejection> {
-        if call == JOIN {
-            return Ok(written(&self.admit(caller, read::<JoinRequest>(body)?).await?)?);
+        if call == JOIN || call == JOIN_PROXY_ONLY {
+            let request: JoinRequest = read(body)?;
+            return Ok(written(&self.admit(caller, request, call == JOIN_PROXY_ONLY).await?)?);
         }
         if call == super::renewal::RENEW_INVALID {
             return Ok(written(&self.renew_invalid(&read(body)?)?)?);
         }
 
-        let node = caller.node.ok_or("only members of the cluster may ask for this")?;
+        let node = caller.node.ok_or(ONLY_MEMBERS)?;
         if self.replicated.borrow().removed.contains(&node) {
             let reason = format!("node {node} was removed from the cluster");
             return Err(CallRejection::Removed(reason));

@@ -57,7 +57,7 @@ mod workload_ca;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -80,7 +80,7 @@ pub use edges::{Edge, TrafficReports};
 pub(crate) use files::{Files, Saved};
 pub(crate) use identity::{Adoption, ClusterIdentity, INHERITED_IDENTITY};
 pub use join::Join;
-pub(crate) use join::{check_join, join};
+pub(crate) use join::{Applicant, check_join, join};
 pub(crate) use leave::{
     forget_cluster, keep_identity, keep_jobs, newest_in_log, paired_cluster_in_log,
 };
@@ -182,7 +182,7 @@ impl Cluster {
         files
             .save_authorities(std::slice::from_ref(&authority))
             .map_err(|error| error.to_string())?;
-        let saved = Saved { identity, listen, address, trust: 0, host };
+        let saved = Saved { identity, listen, address, trust: 0, host, proxy_only: false };
         let start = Start { directory, listener: Some(listener), served: None, seed: None };
         let cluster = Self::start(start, &files, &saved, own, jobs)?;
         cluster.runtime.block_on(async {
@@ -470,9 +470,20 @@ impl Cluster {
         is_catching_up || lock(&member.verdict).get(Instant::now()).is_some()
     }
 
+    /// Whether other nodes have reported that this node was removed.
+    pub(crate) fn is_removed(&self) -> bool {
+        self.member.is_removed.load(Ordering::Relaxed)
+    }
+
     /// The status of all cluster nodes and, if that status may be stale, the reason.
     pub(crate) fn nodes(&self) -> (Vec<NodeStatus>, Option<String>) {
-        self.runtime.block_on(self.member.nodes())
+        let (mut nodes, stale) = self.runtime.block_on(self.member.nodes());
+
+        let proxy_only = self.member.proxy_only_nodes();
+        for node in &mut nodes {
+            node.proxy_only = node.name.parse().is_ok_and(|id| proxy_only.contains(&id));
+        }
+        (nodes, stale)
     }
 }
 

@@ -16,6 +16,9 @@ pub struct NodeStatus {
     pub address: Option<String>,
     /// `alone`, `leader`, `voter` or `member`; `starting` before a member has reached its cluster.
     pub role: String,
+    /// Whether the node has joined with `--proxy-only`, and so gets no keys, no vote and no jobs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub proxy_only: bool,
     /// The revision that the node serves.
     pub serves: u64,
     /// The revision that the node has refused, and why.

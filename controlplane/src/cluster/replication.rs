@@ -171,8 +171,10 @@ impl Cluster {
         new_maxmemory: Option<u64>,
     ) -> Result<ReplicationPlan, TopologyError> {
         let (member, deadline) = (&self.member, Instant::now() + VOTERS_TIMEOUT);
+        let proxy_only = member.proxy_only_nodes();
         loop {
-            let group = member.group.status();
+            let mut group = member.group.status();
+            group.members.retain(|node, _| !proxy_only.contains(node));
             match placement::check_topology(spec, &group) {
                 Err(TopologyError::TooFewVoters(_))
                     if group.members.len() > 2 && Instant::now() < deadline =>
@@ -186,9 +188,10 @@ impl Cluster {
         if before.as_ref().is_some_and(|map| map.spec.primaries == spec.primaries) {
             return Ok(ReplicationPlan::default());
         }
-        let reports = self
+        let mut reports = self
             .runtime
             .block_on(async { member.query_all(CACHE_REPORT, member.cache_report().await).await });
+        reports.retain(|node, _| !proxy_only.contains(node));
         let (mut map, first_set) = match before {
             Some(map) => (map, None),
             None => {

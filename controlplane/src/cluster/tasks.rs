@@ -115,10 +115,13 @@ async fn maintain_membership(member: Arc<Member>) {
 
 async fn promote_voters(member: &Member, status: &GroupStatus) {
     let removed = member.replicated.borrow().removed.clone();
+    let proxy_only = member.proxy_only_nodes();
     let wanted = {
         let reports = lock(&member.reports);
         voters_wanted(status, |node| {
-            reports.judge(node, status).is_none() && !removed.contains(&node)
+            reports.judge(node, status).is_none()
+                && !removed.contains(&node)
+                && !proxy_only.contains(&node)
         })
     };
     let Some(voters) = wanted.or_else(|| better_spread_voters(member, status)) else { return };
@@ -139,6 +142,7 @@ fn better_spread_voters(member: &Member, status: &GroupStatus) -> Option<BTreeSe
         return None;
     }
     let removed = member.replicated.borrow().removed.clone();
+    let proxy_only = member.proxy_only_nodes();
     let (own, reports) = (member.id(), lock(&member.reports));
     let location = |&node: &NodeId| {
         let is_current = node == own || *status.behind.get(&node)? <= MAX_VOTER_LAG;
@@ -149,7 +153,8 @@ fn better_spread_voters(member: &Member, status: &GroupStatus) -> Option<BTreeSe
         let zone = reports.zone_of(node).filter(|_| works && is_current && !is_leaving)?;
         Some((node, Location { zone, set }))
     };
-    let nodes = status.members.keys().map(location).collect::<Option<_>>()?;
+    let candidates = status.members.keys().filter(|node| !proxy_only.contains(node));
+    let nodes = candidates.map(location).collect::<Option<_>>()?;
     spread_voters(&status.voters, own, &nodes)
 }
 

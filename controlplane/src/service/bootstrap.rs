@@ -23,7 +23,8 @@ impl ControlPlane {
         directory: &Path,
     ) -> Result<(Discovered, TcpListener), String> {
         let (listener, has_configuration) = (self.listen()?, self.known().revision() > 0);
-        let discovered = discovery.run(directory, (&listener, self.peer.host()), has_configuration);
+        let discovered =
+            discovery.run(directory, &self.peer.applicant(&listener), has_configuration);
         Ok((discovered.map_err(|error| format!("--initial-peers: {error}"))?, listener))
     }
 

@@ -92,6 +92,11 @@ impl ControlPlane {
         self.cluster.get().is_some_and(Cluster::is_unfit)
     }
 
+    /// Whether this node was removed from its cluster, and so serves a frozen configuration.
+    pub(crate) fn is_removed(&self) -> bool {
+        self.cluster.get().is_some_and(Cluster::is_removed)
+    }
+
     /// The revision of the configuration that this node serves.
     pub(crate) fn served_revision(&self) -> u64 {
         self.served.borrow().serves

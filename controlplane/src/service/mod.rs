@@ -25,6 +25,7 @@ mod problems;
 mod purge;
 mod replication;
 mod restore;
+mod small_replicas;
 mod stats;
 mod switchover_preview;
 mod tap;
@@ -549,7 +550,7 @@ mod tests {
             key: Vec::new(),
         };
         let (listen, address) = (([127, 0, 0, 1], 0).into(), "127.0.0.1:7900".into());
-        let saved = Saved { identity, listen, address, trust: 0, host: None };
+        let saved = Saved { identity, listen, address, trust: 0, host: None, proxy_only: false };
         Files::new(&path).and_then(|files| files.save(&saved)).expect("saved");
         let member = control(&path);
         assert_eq!(member.status().nodes[0].role, "starting");

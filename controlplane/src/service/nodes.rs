@@ -16,8 +16,8 @@ use raft::{Group, now_ms};
 use super::{ControlPlane, WriteError, config_store, lock, not_served};
 use crate::api::{Fault, Invitation, MembersRequest};
 use crate::cluster::{
-    self, Cluster, Discovered, Discovery, Files, Join, Management, OwnState, PeerPort, Report,
-    Start,
+    self, Applicant, Cluster, Discovered, Discovery, Files, Join, Management, OwnState, PeerPort,
+    Report, Start,
 };
 
 /// The default peer address, used without `--peer`. All traffic on it is authenticated, so it may
@@ -29,6 +29,9 @@ const DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 7
 /// configuration.
 const KEEP: Duration = Duration::from_secs(2);
 
+const PROXY_ONLY_ALONE: &str =
+    "--proxy-only: the node needs a cluster to join; add --join or --initial-peers";
+
 /// The command-line options for joining or forming a cluster.
 #[derive(Clone, Debug, Default)]
 pub struct PeerOptions {
@@ -36,6 +39,8 @@ pub struct PeerOptions {
     pub address: Option<PeerPort>,
     /// The join token (`--join`).
     pub join: Option<Join>,
+    /// Whether the node joins without keys, a vote or jobs (`--proxy-only`).
+    pub is_proxy_only: bool,
     /// The settings of peer discovery (`--initial-peers` and `--cluster-secret-file`).
     pub discovery: Option<Discovery>,
     /// The files of `--initial-config`.
@@ -55,6 +60,10 @@ impl PeerOptions {
 
     pub(super) fn host(&self) -> Option<String> {
         self.address.as_ref()?.host()
+    }
+
+    pub(super) fn applicant<'a>(&self, listener: &'a TcpListener) -> Applicant<'a> {
+        Applicant { listener, host: self.host(), is_proxy_only: self.is_proxy_only }
     }
 }
 
@@ -79,10 +88,21 @@ impl ControlPlane {
             Err(reason) if self.peer.discovery.is_some() => {
                 return Err(format!("--initial-peers: {reason}"));
             }
+            Err(_) if self.peer.is_proxy_only => return Err(PROXY_ONLY_ALONE.into()),
             Err(_) => return Ok(()),
         };
         let saved = Files::read(directory).map_err(|error| error.to_string())?;
         let (saved, listener) = match (saved, &self.peer.discovery) {
+            (Some(saved), _) if self.peer.is_proxy_only && !saved.proxy_only => {
+                return Err(format!(
+                    "--proxy-only: this node has joined as a full member. Run `corelane cluster remove` for \
+                     it and `corelane cluster leave {}`, and let it join again",
+                    directory.display()
+                ));
+            }
+            (None, None) if self.peer.is_proxy_only && self.peer.join.is_none() => {
+                return Err(PROXY_ONLY_ALONE.into());
+            }
             (Some(mut saved), _) => {
                 if let Some(join) = &self.peer.join {
                     cluster::check_join(directory, join, &saved)
@@ -111,10 +131,14 @@ impl ControlPlane {
                     ));
                 }
                 let listener = self.listen()?;
-                let saved = cluster::join(directory, join, &listener, self.peer.host());
+                let saved = cluster::join(directory, join, &self.peer.applicant(&listener));
                 (saved.map_err(|reason| format!("--join: {reason}"))?, Some(listener))
             }
         };
+        if saved.proxy_only {
+            self.jobs.withdraw_slots();
+        }
+
         let files = Files::new(directory).map_err(|error| error.to_string())?;
         let own = self.own_state();
         let served =
@@ -369,7 +393,13 @@ impl ControlPlane {
             Management::Rotate => "cluster rotate".into(),
             Management::RotateTokenKey => "cluster rotate --token-key".into(),
         };
-        cluster.manage(request.change)?;
+        let change = match request.change {
+            Management::Failover(wanted) if !request.force => {
+                Management::Failover(self.fitting_successor(wanted)?)
+            }
+            change => change,
+        };
+        cluster.manage(change)?;
         self.record(cluster, writer, &what)
     }
 }

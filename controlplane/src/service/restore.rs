@@ -127,7 +127,8 @@ impl ControlPlane {
             warnings.extend(placement::remotes_sharing_keys(&state).iter().map(|it| unpaired(it)));
         }
 
-        let fitting = || fit_spec(saved.filter(|_| backup.replicates)?, self.nodes().0.len());
+        let full_members = || self.nodes().0.iter().filter(|node| !node.proxy_only).count();
+        let fitting = || fit_spec(saved.filter(|_| backup.replicates)?, full_members());
 
         // The replica map is not in a backup, and its nodes may be gone.
         let Some(spec) = spec_of(&current).or_else(fitting) else {

@@ -32,13 +32,15 @@ fn voter_fault(nodes: &[NodeStatus], job_voters: Option<&[u64]>) -> Option<&'sta
     let is_replaced = |voter: &&NodeStatus| {
         voter.address.is_some() && nodes.iter().filter(|it| it.address == voter.address).count() > 1
     };
+    let full_members = nodes.iter().filter(|node| !node.proxy_only).count();
+
     if voters.iter().any(|voter| voter.silent.is_some()) {
         Some("a voter does not respond")
     } else if voters.iter().any(|voter| voter.not_working.is_some()) {
         Some("a voter does not work")
     } else if voters.iter().any(is_replaced) {
         Some("a voter has the same address as another node; remove the older one")
-    } else if nodes.len() >= AUTOMATIC_VOTERS && voters.len() < AUTOMATIC_VOTERS {
+    } else if full_members >= AUTOMATIC_VOTERS && voters.len() < AUTOMATIC_VOTERS {
         Some("a new node has no vote yet")
     } else if job_voters.is_some_and(|jobs| !votes_on_jobs(jobs)) {
         Some("the Raft group of the jobs has other voters than the cluster")

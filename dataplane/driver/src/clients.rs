@@ -24,7 +24,13 @@ impl ClientCounter {
         Some(ClientId(self.numbered.fetch_add(1, all) + 1))
     }
 
-    fn len(&self) -> u64 {
+    /// Whether a client has ever been admitted.
+    pub fn is_in_use(&self) -> bool {
+        self.numbered.load(Ordering::Relaxed) > 0
+    }
+
+    /// The number of connected clients.
+    pub fn len(&self) -> u64 {
         self.open.load(Ordering::Relaxed)
     }
 

@@ -5,7 +5,9 @@
 
 #![allow(unsafe_code)]
 
+pub mod descriptors;
 pub mod disk_reserve;
+pub mod memory;
 
 use std::fs;
 use std::mem::MaybeUninit;

@@ -70,6 +70,7 @@ pub(crate) struct EndpointState {
     /// cannot move between shards, because there is only one shard or the endpoint uses TLS.
     pub(super) idle: Box<[IdleCount]>,
     pub(super) idle_time: IdleTime,
+    pub(super) open_requests: crate::backend::scarcity::OpenRequests,
 }
 
 /// An endpoint as the admin port shows it.

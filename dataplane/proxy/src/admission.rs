@@ -38,9 +38,10 @@ impl Admission {
     }
 
     /// The node's limit of HTTP clients, given that `others` file descriptors are in use elsewhere.
-    /// Reserves some descriptors for backend connections.
+    /// Reserves some descriptors for backend connections. The others cannot take the last few.
     pub(super) fn max_clients(&self, others: u64) -> u64 {
-        (self.descriptors - self.descriptors / 16).saturating_sub(others).min(MAX_CLIENTS)
+        let room = (self.descriptors - self.descriptors / 16).saturating_sub(others);
+        room.max(self.descriptors / 32).min(MAX_CLIENTS)
     }
 }
 

@@ -11,6 +11,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize};
 
+use host_info::descriptors::outside_reserve;
 use host_info::{Resource, rlimit};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
@@ -39,7 +40,7 @@ impl AppendFile {
         if rlimit(Resource::Fsize).current.is_some_and(|max| max < capacity as u64) {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
-        let file = File::from(memfd_create(name, MemfdFlags::CLOEXEC)?);
+        let file = File::from(outside_reserve(memfd_create(name, MemfdFlags::CLOEXEC)?)?);
         file.set_len(capacity as u64)?;
         // With huge pages for shared memory, even a short file would take megabytes.
         if file.metadata()?.blksize() > page_size() as u64 {

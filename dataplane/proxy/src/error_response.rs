@@ -178,7 +178,13 @@ fn content(
 pub(super) fn rejected_conn(cause: ProxyError) -> &'static [u8] {
     static FULL: LazyLock<Vec<u8>> = LazyLock::new(|| rejection(ProxyError::TooManyClients));
     static ENDING: LazyLock<Vec<u8>> = LazyLock::new(|| rejection(ProxyError::Draining));
-    if cause == ProxyError::Draining { &ENDING } else { &FULL }
+    static NO_MEMORY: LazyLock<Vec<u8>> = LazyLock::new(|| rejection(ProxyError::NoMemory));
+
+    match cause {
+        ProxyError::Draining => &ENDING,
+        ProxyError::NoMemory => &NO_MEMORY,
+        _ => &FULL,
+    }
 }
 
 fn rejection(cause: ProxyError) -> Vec<u8> {

@@ -4,8 +4,9 @@ use base::ids::ClientId;
 use base::time::Now;
 use driver::net::proxy_protocol::ForwardedAddresses;
 use driver::{ClientCounts, Driver, Listener, Owner, Service, Socket, Wait};
+use host_info::descriptors::Supply;
 
-use super::{Context, HttpProxy, ProxyError, ShardLinks, h3};
+use super::{Context, HttpProxy, ProxyError, ShardLinks, error_response, h3};
 
 impl HttpProxy {
     /// Counts a new client and assigns its ID, or rejects it.
@@ -25,10 +26,28 @@ impl HttpProxy {
 
         let max = self.admission.max_clients(clients.others(Owner::Http));
         let Some(client) = clients.of(Owner::Http).admit(max) else {
-            self.reject_client(cx, (socket, listener), ProxyError::TooManyClients, false);
+            self.refuse_client(cx, socket, listener, ProxyError::TooManyClients);
             return None;
         };
         Some((socket, client))
+    }
+
+    /// Rejects a new client because the node lacks a resource. `cause` is `NoMemory` or
+    /// `TooManyClients`.
+    pub fn refuse_client<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        socket: Socket,
+        listener: Listener,
+        cause: ProxyError,
+    ) {
+        if socket.descriptor_supply() == Supply::Ample {
+            return self.reject_client(cx, (socket, listener), cause, false);
+        }
+
+        // A lingering close would keep the descriptor.
+        self.observers.errors.add(cause);
+        listener.refuse(socket, error_response::rejected_conn(cause));
     }
 
     /// Starts serving an admitted client. `origin` overrides the addresses of its socket.

@@ -164,6 +164,9 @@ impl Responder<'_> {
                     exchange,
                     self.is_draining || outcome.is_err_and(ProxyError::loses_framing),
                 );
+                if outcome == Err(ProxyError::NoDescriptor) {
+                    client.free_descriptor();
+                }
                 context.close = !client.response.keep_alive;
                 write(client.output(self.client.io), &context)
             }

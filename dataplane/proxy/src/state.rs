@@ -13,6 +13,7 @@ use store::tap::Taps;
 
 use super::backend::health_checks::HealthChecks;
 use super::backend::private_pool::PrivatePool;
+use super::backend::scarcity::Scarcity;
 use super::backend::share::PendingShares;
 use super::backend::upstream_pool::UpstreamPool;
 use super::buffers::Buffers;
@@ -94,13 +95,15 @@ pub(super) struct Backends {
     pub(super) removed: Vec<u32>,
     pub(super) checks: HealthChecks,
     pub(super) shares: PendingShares,
+    pub(super) scarcity: Scarcity,
 }
 
 impl Backends {
     pub(super) fn new(now: Nanos) -> Self {
         let (pool, turns, removed, shares) = Default::default();
         let private = PrivatePool::default();
-        Self { pool, private, turns, removed, checks: HealthChecks::new(now), shares }
+        let checks = HealthChecks::new(now);
+        Self { pool, private, turns, removed, checks, shares, scarcity: Scarcity::default() }
     }
 }
 

@@ -18,6 +18,7 @@ mod gathering;
 mod handle;
 mod inline;
 mod links;
+mod memory_guard;
 mod placement;
 pub(crate) mod port;
 mod proxied_settings;

@@ -22,6 +22,7 @@ use super::frames::Hello;
 use super::handle::{ClusterUpdate, Mailbox, ReplicationSetup, lock};
 use super::lease_clock;
 use super::links::{LinkEvent, Links};
+use super::memory_guard::MemoryGuard;
 use super::placement::{PlacementPolicy, PlacementStep, ReplicaPlacement};
 use super::port::{Mode, Route};
 use super::proxied_settings::ProxiedSettings;
@@ -76,6 +77,7 @@ pub(super) struct Service {
     /// When the current replication session began.
     session_start: Nanos,
     system_memory: u64,
+    memory_guard: MemoryGuard,
 }
 
 /// The machine's memory in bytes; 0 if it is unknown.
@@ -140,6 +142,7 @@ impl Service {
             leaving_since: None,
             session_start: Nanos(0),
             system_memory: system_memory(),
+            memory_guard: MemoryGuard::default(),
         })
     }
 
@@ -315,6 +318,7 @@ impl Service {
         }
         self.place_keys(session, now.mono);
         if !self.node.placement.is_paused() {
+            self.memory_guard.check(session, &self.shards[0].memory_pressure, now.mono);
             self.receive(session, now);
         }
         if gathers && session.gathers_for(now.mono).is_none() {
@@ -422,7 +426,10 @@ impl Service {
     }
 
     fn memory_limit(&self) -> u64 {
-        Some(self.settings.get().maxmemory).filter(|limit| *limit > 0).unwrap_or(self.system_memory)
+        let maxmemory = Some(self.settings.get().maxmemory).filter(|limit| *limit > 0);
+        let capacity = self.shards[0].memory_pressure.key_capacity();
+
+        maxmemory.into_iter().chain(capacity).min().unwrap_or(self.system_memory)
     }
 
     fn health(&self, session: &Session, now: Nanos) -> Health {

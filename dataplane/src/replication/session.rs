@@ -198,8 +198,13 @@ impl Session {
         self.fault.take_if(|fault| now >= fault.until);
     }
 
-    fn fail(&mut self, reason: String, now: Nanos) {
+    /// Makes this node count as unfit for a copy of the keys, for some seconds.
+    pub(super) fn report_fault(&mut self, reason: String, now: Nanos) {
         self.fault = Some(Fault { reason, until: now.after(FAULT_TIME) });
+    }
+
+    fn fail(&mut self, reason: String, now: Nanos) {
+        self.report_fault(reason, now);
         self.replicator.invalidate();
     }
 

@@ -48,6 +48,12 @@ pub(crate) struct PublishedUsage {
     candidate: Counter,
 }
 
+impl PublishedUsage {
+    pub(crate) fn total(&self) -> u64 {
+        self.total.get()
+    }
+}
+
 /// The memory of one client.
 #[derive(Clone, Copy, Debug, Default)]
 struct Charge {
@@ -399,7 +405,8 @@ impl RespServer {
     /// Holds producers and closes the largest clients while the node is above `maxmemory-clients`.
     #[inline]
     pub(super) fn enforce_client_budget<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        let limit = cx.shard.settings.client_memory_limit() as usize;
+        let configured = cx.shard.settings.client_memory_limit();
+        let limit = cx.node[0].memory_pressure.client_limit(configured) as usize;
         if limit != self.client_budget.limit {
             self.change_client_budget(cx, limit);
         } else if limit == 0 && !self.budget_hold.is_active() {

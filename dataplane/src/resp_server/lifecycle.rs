@@ -41,17 +41,22 @@ impl RespServer {
             return None;
         }
         let Some(client) = first.clients.of(Owner::Resp).admit(max) else {
-            self.stats.refused_clients.add(1);
-            listener.refuse(
-                socket,
-                match listener.service {
-                    Service::Memcached => b"ERROR Too many open connections\r\n",
-                    _ => b"-ERR max number of clients reached\r\n",
-                },
-            );
+            self.refuse_client(socket, listener);
             return None;
         };
         Some((socket, client))
+    }
+
+    /// Tells a new client that the node has too many, and closes its connection.
+    pub(crate) fn refuse_client(&self, socket: Socket, listener: Listener) {
+        self.stats.refused_clients.add(1);
+        listener.refuse(
+            socket,
+            match listener.service {
+                Service::Memcached => b"ERROR Too many open connections\r\n",
+                _ => b"-ERR max number of clients reached\r\n",
+            },
+        );
     }
 
     /// Registers an accepted connection with this shard.

@@ -14,6 +14,7 @@ use driver::net;
 use driver::net::trusted::TrustedProxies;
 use driver::{Driver, Listener, ListenerId, Socket};
 use driver::{Owner, Service};
+use host_info::descriptors::Supply;
 use rustix::io::Errno;
 use shards::ids::ShardId;
 use shards::session::ServerMode;
@@ -25,7 +26,7 @@ use super::dispatch::{Arrival, Dispatcher};
 use super::message::{AcceptedConn, Message};
 use super::protocols::{ConfiguredListeners, Protocols};
 use super::proxy_headers::{AwaitedHeaders, Outcome};
-use super::{Context, shard_of_client};
+use super::{Context, shard_of_client, shortage};
 
 /// The plaintext, standalone Redis listener.
 const RESP: Listener = Listener { service: Service::Resp(ServerMode::Standalone), tls: None };
@@ -292,6 +293,15 @@ impl Acceptor {
     ) {
         let is_redis = listener.service.owner() == Owner::Resp;
         let draining = if is_redis { rejects.redis } else { rejects.proxied };
+
+        let supply = socket.descriptor_supply();
+        if supply != Supply::Ample {
+            protocols.free_descriptors(cx);
+        }
+        if let Some(shortage) = shortage::check(cx.node, listener.service.owner(), supply) {
+            return protocols.refuse(cx, listener, socket, shortage);
+        }
+
         let admitted = protocols.admit(cx, listener, socket, draining);
         let Some((socket, client)) = admitted else { return };
         let conn = AcceptedConn { socket, client, listener, origin };

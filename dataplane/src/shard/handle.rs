@@ -66,6 +66,8 @@ pub struct ShardHandle {
     pub(crate) awaited_keys: crate::resp_server::AwaitedFilter,
     /// The memory of this shard's Redis clients, for `maxmemory-clients`.
     pub(crate) client_memory: crate::resp_server::PublishedUsage,
+    /// The limits while the node's memory runs out. Used only on the first shard's handle.
+    pub memory_pressure: super::MemoryPressure,
     /// The commands that wait for `maxmemory-clients`. Used only on the first shard's handle.
     pub(crate) budget_holds: crate::resp_server::NodeHolds,
     /// This shard's reservations of slots for blocked clients.
@@ -82,6 +84,8 @@ pub struct ShardHandle {
     pub shard_stats: Arc<ShardStats>,
     /// The memory of the keys that the shard has loaded at its start, before any eviction.
     pub loaded_bytes: store::stats::Counter,
+    /// The memory of the shard's keys as `maxmemory` counts it. It is current only under a limit.
+    pub limited_bytes: store::stats::Counter,
     /// Mailbox for requesting the shard's histograms.
     pub stages: Mailbox<Stages>,
     /// Mailbox for requesting the latest SLOWLOG entries. Used only on the first shard's handle.
@@ -117,6 +121,12 @@ impl ShardHandle {
     /// Whether the shard is about to stop serving its keys, because of a shutdown or an upgrade.
     pub fn is_leaving(&self) -> bool {
         self.run_state() != RunState::Run || self.upgrade.phase() >= UpgradePhase::ReleaseCache
+    }
+
+    /// The memory of this shard's Redis clients. Without `maxmemory-clients`, only their unread
+    /// replies are known.
+    pub fn redis_client_bytes(&self) -> u64 {
+        self.client_memory.total().max(self.loop_stats.pending_output_bytes.get())
     }
 
     /// The requested run state.

@@ -17,7 +17,7 @@ use driver::{ConnKey, Driver, Event, Gather, RecvBuffer, Socket, Wait};
 use driver::{Listener, Owner, Service};
 use limit::CheckReply;
 use limit::managed::{Caller, Outcome, Waiter};
-use proxy::{ErrorCounts, HttpProxy, ShardCache, TcpProxy, TcpSetup};
+use proxy::{ErrorCounts, HttpProxy, ProxyError, ShardCache, TcpProxy, TcpSetup};
 use replication::SlotPlan;
 use shards::command::NodeInfo;
 use shards::ids::{ClientId, ShardId, SlotId};
@@ -30,6 +30,7 @@ use store::{Blob, BlobSource, ExportId};
 use super::lazy_protocol::LazyProtocol;
 use super::links::Parcel;
 use super::message::{AcceptedConn, CommandBatch, ReplyEnd, ReplyTo};
+use super::shortage::Shortage;
 use super::{Context, DrainScope, Outstanding, Protocol, RemoteReply, ShardHandle};
 use crate::limits::LimitPort;
 use crate::publish::Publisher;
@@ -278,6 +279,35 @@ impl Protocols {
             }
             Owner::Http => self.http.as_mut()?.wake().admit(cx, socket, listener, draining),
             Owner::Tcp => self.tcp.as_mut()?.wake().admit(cx, socket, listener, draining),
+        }
+    }
+
+    /// Rejects a new client for which the node lacks a resource, with the error of its protocol.
+    #[cold]
+    pub(super) fn refuse<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        listener: Listener,
+        socket: Socket,
+        shortage: Shortage,
+    ) {
+        let own = &cx.node[usize::from(cx.shard.id.0)];
+
+        match listener.service.owner() {
+            Owner::Resp | Owner::Relay | Owner::RespProxy | Owner::Drain => {
+                own.loop_stats.accepted_connections.add(1);
+                self.resp.refuse_client(socket, listener);
+            }
+            Owner::Http => {
+                let cause = match shortage {
+                    Shortage::Descriptors => ProxyError::TooManyClients,
+                    Shortage::Memory => ProxyError::NoMemory,
+                };
+                with(&mut self.http, (), |http| {
+                    http.refuse_client(&mut cx.for_proxy(), socket, listener, cause);
+                });
+            }
+            Owner::Tcp => own.protocols.tcp.refused_clients.add(1),
         }
     }
 

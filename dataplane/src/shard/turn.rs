@@ -73,6 +73,7 @@ impl<D: Driver> EventLoop<D> {
         let (loading, follows) =
             (self.is_loading(), self.follows_primary() || self.upgrade.holds_keys());
         self.shard.is_handing_over_keys = self.upgrade.holds_keys();
+        self.shard.memory_ceiling = self.node[0].memory_pressure.key_ceiling();
         let loads_soon = loading && self.now.mono < self.commit.loads_until();
         let snapshot = self.commit.snapshot_turn().map(|first| (first, self.driver.cpu_time()));
         let traffic = [self.stats.received_bytes.get(), self.stats.sent_bytes.get()];
@@ -118,8 +119,9 @@ impl<D: Driver> EventLoop<D> {
             _ => cx.tick(protocols.expiry_limit_us()),
         };
         cx.shard.notify_changes();
-        if cx.shard.settings.maxmemory > 0 {
+        if cx.shard.has_memory_limit() {
             cx.shard.publish_memory_usage(); // expiry may have made room for other shards
+            cx.node[usize::from(cx.shard.id.0)].limited_bytes.set(cx.shard.memory_for_limit());
         }
         cx.shard.measure(cx.now, traffic);
         // The snapshot step follows expiry, so that it sees those deletions.

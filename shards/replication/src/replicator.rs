@@ -310,6 +310,24 @@ impl Replicator {
         self.update_role();
     }
 
+    /// The memory of the keys of the primary, if that is another node and serves.
+    pub fn primary_bytes(&self) -> Option<u64> {
+        let (primary, _) = self.serving_primary().filter(|(node, _)| *node != self.cx.me)?;
+        Some(self.cx.peers.status(primary, self.cx.now)?.capacity.used)
+    }
+
+    /// Deletes this replica's keys, which then needs a full resync. Returns `false`, and does
+    /// nothing, unless another node serves them.
+    pub fn drop_copy(&mut self) -> bool {
+        if self.primary_bytes().is_none() || self.cx.local.mode != Some(StoreMode::Replica) {
+            return false;
+        }
+
+        self.invalidate();
+        self.cx.empty_stores();
+        true
+    }
+
     /// Advances timers, sends due messages and makes proposals.
     pub fn tick(&mut self, local: LocalState, now: Now) {
         (self.cx.local, self.cx.now) = (local, now.mono);

@@ -9,6 +9,7 @@ use super::shard::STARTUP_BYTES;
 use super::{Args, Availability, Shard};
 use crate::ids::DbId;
 use crate::memory_budget::ShardUsage;
+use crate::script::Sha;
 use crate::time::Now;
 
 /// Maximum keys evicted per write, which bounds its latency. Later writes evict the rest.
@@ -19,6 +20,16 @@ const EXPIRY_BUDGET: usize = 4;
 const LONG_VALUE_BYTES: usize = 32 << 10;
 /// Writers are slowed down once the node exceeds `maxmemory` by `maxmemory` divided by this value.
 const OVERSHOOT_DIVISOR: u64 = 16;
+
+/// Growth from which a script needs room for all of it before it runs again.
+const LARGE_SCRIPT_BYTES: u64 = 512 << 10;
+
+/// The latest script that has added much to the keys.
+#[derive(Debug)]
+pub(super) struct LargeScript {
+    sha: Sha,
+    bytes: u64,
+}
 
 /// The outcome of one attempt to evict a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,7 +69,7 @@ impl Shard {
     /// Bytes that count towards `maxmemory`. Excludes the long values that only requests, replies or
     /// the journal hold, since evicting keys would not free them.
     #[inline]
-    pub(super) fn memory_for_limit(&self) -> u64 {
+    pub fn memory_for_limit(&self) -> u64 {
         (STARTUP_BYTES + self.store.memory_of_keys()) as u64
     }
 
@@ -68,17 +79,56 @@ impl Shard {
         self.budget.as_ref().map_or(own, |budget| budget.total().max(own))
     }
 
+    /// Whether `maxmemory` or the node's ceiling applies.
+    #[inline]
+    pub fn has_memory_limit(&self) -> bool {
+        self.settings.maxmemory | self.memory_ceiling != 0
+    }
+
+    /// The lower one of `maxmemory` and the node's ceiling.
+    pub(super) fn max_node_memory(&self) -> u64 {
+        let limits = [self.settings.maxmemory, self.memory_ceiling];
+        limits.into_iter().filter(|limit| *limit > 0).min().unwrap_or(u64::MAX)
+    }
+
+    /// Whether one write of `bytes` would take more than the node has left. The ceiling grants half
+    /// of that at a time.
+    pub(super) fn exceeds_free_memory(&self, bytes: u64) -> bool {
+        self.memory_ceiling > 0
+            && bytes / 2 > self.memory_ceiling.saturating_sub(self.node_memory_estimate())
+            && !self.follows_writer()
+    }
+
+    /// Whether the script `sha` is expected to take more memory than the node has left. A script is
+    /// never stopped halfway, so its latest run has to tell.
+    #[inline]
+    pub(super) fn is_script_too_large(&self, sha: &Sha) -> bool {
+        // Lua and the journal hold the values, too.
+        self.large_script
+            .as_ref()
+            .is_some_and(|large| large.sha == *sha && self.exceeds_free_memory(2 * large.bytes))
+    }
+
+    /// Notes how much a run of the script `sha` has added to the keys so far.
+    pub(super) fn note_script_growth(&mut self, sha: &Sha, bytes: u64) {
+        if bytes >= LARGE_SCRIPT_BYTES {
+            self.large_script = Some(LargeScript { sha: *sha, bytes });
+        } else if bytes > 0 {
+            self.large_script.take_if(|large| large.sha == *sha);
+        }
+    }
+
     /// Whether a command that allocates memory may run. If `maxmemory` is set, first evicts keys to
     /// get below it.
     #[inline]
     pub(super) fn has_room(&mut self, now: Now) -> bool {
-        self.settings.maxmemory == 0 || self.make_room(now)
+        !self.has_memory_limit() || self.make_room(now)
     }
 
     /// Like [`Self::has_room`], for a command whose long arguments must also fit.
     #[inline]
     pub(super) fn has_room_for(&mut self, args: &Args<'_>, now: Now) -> bool {
-        self.settings.maxmemory == 0
+        !self.has_memory_limit()
             || ((args.blobs().is_empty() || self.can_hold(args.large_value_bytes()))
                 && self.make_room(now))
     }
@@ -86,13 +136,18 @@ impl Shard {
     /// Like [`Self::has_room`], for a command that stores a value of `len` bytes.
     #[inline]
     pub(super) fn has_room_for_value(&mut self, len: usize, now: Now) -> bool {
-        self.settings.maxmemory == 0
+        !self.has_memory_limit()
             || ((len < LONG_VALUE_BYTES || self.can_hold(len)) && self.make_room(now))
     }
 
     /// Whether `bytes` of long values fit into `maxmemory` beside the keys that must stay.
     #[cold]
     fn can_hold(&self, bytes: usize) -> bool {
+        // The ceiling needs no such check, since the values are in memory already.
+        if self.settings.maxmemory == 0 {
+            return true;
+        }
+
         let kept = match self.settings.policy {
             EvictionPolicy::NoEviction => self.node_memory_estimate(),
             _ => STARTUP_BYTES as u64,
@@ -109,16 +164,32 @@ impl Shard {
     /// Takes a share of the node's free memory. The shard must just have published its usage.
     fn renew_allowance(&self) {
         if let Some(budget) = &self.budget {
-            self.allowance.renew(budget, self.memory_for_limit(), self.settings.maxmemory);
+            let own_bytes = self.memory_for_limit();
+            let max_bytes = self.max_node_memory();
+            self.allowance.renew(budget, own_bytes, self.settings.maxmemory, max_bytes);
         }
     }
 
     #[inline]
     fn make_room(&mut self, now: Now) -> bool {
-        self.is_within_allowance() || self.evict_for_write(now)
+        self.is_within_allowance() || self.check_limits(now)
     }
 
     #[inline(never)]
+    fn check_limits(&mut self, now: Now) -> bool {
+        if self.settings.maxmemory == 0 {
+            self.publish_memory_usage();
+            self.renew_allowance();
+        } else if !self.evict_for_write(now) {
+            return false;
+        }
+
+        self.memory_ceiling == 0
+            || self.node_memory_estimate() < self.memory_ceiling
+            || self.follows_writer()
+    }
+
+    #[inline]
     fn evict_for_write(&mut self, now: Now) -> bool {
         for attempt in 0..EVICTIONS_PER_WRITE {
             match self.evict_step(now) {

@@ -220,6 +220,7 @@ pub(super) fn eval(c: &mut Context<'_>) -> Done {
     c.shard.stats.all_slots_scripts.add((script.reach == Reach::Anything).into());
     // Nothing is evicted between the commands of a transaction.
     let has_room = if c.in_exec { c.shard.transaction_has_room } else { c.shard.has_room(c.now) };
+    let has_room = has_room && !c.shard.is_script_too_large(&script.sha);
     let limits = limits_of(c.shard, c.session, c.spec, !has_room);
     let may_yield = !has_one_step(c.shard, &script);
     let mut run = c.shard.scripts.begin(script, c.args, limits, c.now.mono)?;
@@ -286,6 +287,7 @@ fn go_on(
 ) -> bool {
     let (mut pauses, mut commands) = (0, 0);
     let mut began = None;
+    let bytes_before = (shard.memory_ceiling > 0).then(|| shard.memory_for_limit());
     let done = loop {
         let requested = run.advance();
         if run.caller.is_some() {
@@ -314,6 +316,11 @@ fn go_on(
             run.abort("the script took longer than it may within a transaction");
         }
     };
+    if let Some(before) = bytes_before {
+        run.added_bytes += shard.memory_for_limit().saturating_sub(before);
+        shard.note_script_growth(run.sha(), run.added_bytes);
+    }
+
     shard.effects.log.append(&mut run.take_log());
     done
 }

@@ -55,6 +55,10 @@ pub struct Shard {
     /// Memory use of all shards, for the node-wide `maxmemory`.
     pub budget: Option<Arc<MemoryBudget>>,
     pub(super) allowance: Allowance,
+    /// The memory of all shards' keys from which writes are refused, because the node has no more.
+    /// Unlike `maxmemory`, it evicts nothing. 0 is no ceiling.
+    pub memory_ceiling: u64,
+    pub(super) large_script: Option<super::eviction::LargeScript>,
     /// The node-wide state of CLIENT PAUSE.
     pub pause: Arc<SharedPause>,
     /// The cached Lua scripts and function libraries.
@@ -156,6 +160,8 @@ impl Shard {
             partition,
             budget: None,
             allowance: Allowance::default(),
+            memory_ceiling: 0,
+            large_script: None,
             pause: Arc::default(),
             scripts: Scripts::new(seed),
             subscriptions: Subscriptions::default(),

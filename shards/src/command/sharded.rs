@@ -297,8 +297,7 @@ impl Shard {
     /// # Errors
     /// When the move must be cancelled.
     pub fn import(&mut self, records: &[u8], now: Now) -> Result<(), ImportError> {
-        let limit = self.settings.maxmemory;
-        if limit > 0 && self.node_memory_estimate() + 2 * records.len() as u64 > limit {
+        if self.node_memory_estimate() + 2 * records.len() as u64 > self.max_node_memory() {
             return Err(ImportError::Full);
         }
         let loader = Loader::new(self.partition.slots(self.id));

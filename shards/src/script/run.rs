@@ -105,6 +105,8 @@ pub struct ScriptRun {
     pub(crate) counts_errors: bool,
     /// The script's client, if ACL rules restrict it or MONITOR or tracking observes its commands.
     pub(crate) caller: Option<Caller>,
+    /// The bytes that the script has added to the keys, while the node has a ceiling.
+    pub(crate) added_bytes: u64,
 }
 
 const KILLED: &str = "Script killed by user with SCRIPT KILL.";
@@ -190,6 +192,7 @@ impl ScriptRun {
             has_called,
             counts_errors,
             caller: None,
+            added_bytes: 0,
         })
     }
 

@@ -47,6 +47,10 @@ enum ClusterCommand {
         /// is in sync.
         #[arg(value_name = "NODE")]
         node: Option<u64>,
+        /// Fail over even if the keys exceed the maxmemory of the replica, which then evicts keys or rejects
+        /// writes.
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         server: Server,
     },
@@ -172,9 +176,10 @@ pub(crate) fn cluster(options: &ClusterOptions) -> Result<(), String> {
         ClusterCommand::Promote(Node { node, server }) => (Management::Promote(*node), server),
         ClusterCommand::Remove(Node { node, server }) => (Management::Remove(*node), server),
         ClusterCommand::Transfer(Node { node, server }) => (Management::Transfer(*node), server),
-        ClusterCommand::Failover { node, server } => (Management::Failover(*node), server),
+        ClusterCommand::Failover { node, server, .. } => (Management::Failover(*node), server),
     };
-    let request = MembersRequest { change };
+    let force = matches!(options.command, ClusterCommand::Failover { force: true, .. });
+    let request = MembersRequest { change, force };
     server.client()?.post::<()>("/api/v1/cluster/members", &request).map_err(error_message)?;
     print_text(&match change {
         Management::Promote(node) => format!("node {node} is a voter\n"),

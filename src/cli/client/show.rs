@@ -157,7 +157,7 @@ pub(super) fn status(status: &Status) -> String {
         let address = node.address.as_deref().unwrap_or("-");
         vec![
             node.name.clone(),
-            node.role.clone(),
+            if node.proxy_only { "proxy-only".into() } else { node.role.clone() },
             address.into(),
             node.serves.to_string(),
             state(node, status.revision),

@@ -13,7 +13,7 @@ use routing::config::{BackendId, CompiledConfig, RuleId};
 
 use crate::node::config::reload::Reload;
 use crate::node::observe::logging::Log;
-use crate::node::options::ServeOptions;
+use crate::node::options::DriverFlag;
 use crate::node::startup::sockets::address_of;
 use crate::sidecar::proxy::{ListenerKey, ListenerTable, MeshProxy, ProxyOptions};
 use crate::sidecar::tls::MeshTls;
@@ -43,7 +43,7 @@ impl std::fmt::Debug for MeshInbox {
 impl MeshInbox {
     /// Starts the mesh gateway on the socket of `--mesh-gateway`, if the flag is given.
     pub(crate) fn open(
-        options: &ServeOptions,
+        driver: DriverFlag,
         socket: Option<TcpListener>,
         log: &Log,
     ) -> Result<Self, String> {
@@ -51,7 +51,7 @@ impl MeshInbox {
         let address = address_of(&socket)?;
         let options = ProxyOptions {
             thread_name: "mesh-gateway",
-            driver: options.driver,
+            driver,
             drain_timeout: GATEWAY_DRAIN_TIMEOUT,
             access_log: None,
             traces: None,

@@ -57,9 +57,9 @@ fn with_tls_port(
 
 /// The endpoint announced to Sentinel and cluster clients. The host is empty for a wildcard
 /// address.
-pub(crate) fn announced(options: &ServeOptions, addresses: &Addresses) -> Endpoint {
+pub(crate) fn announced(flag: Option<Endpoint>, addresses: &Addresses) -> Endpoint {
     let complete = |endpoint| with_tls_port(endpoint, addresses.resp, addresses.resp_tls);
-    let endpoint = options.resp_announce.clone().map(complete).unwrap_or_else(|| {
+    let endpoint = flag.map(complete).unwrap_or_else(|| {
         let resp = addresses.resp.or(addresses.resp_tls);
         // A local plaintext port beside a public TLS port is common.
         let ip = addresses
@@ -84,8 +84,27 @@ pub(crate) fn announced(options: &ServeOptions, addresses: &Addresses) -> Endpoi
     }
 }
 
-pub(crate) fn follows_cluster(options: &ServeOptions) -> bool {
-    options.config.is_empty() && options.proxy.is_empty() && !options.kubernetes.is_enabled
+/// What the flags say about the node's place in a cluster.
+pub(crate) struct Membership {
+    /// The flags that give the node a configuration of its own, such as `--config`.
+    own_sources: Vec<&'static str>,
+    has_join_token: bool,
+    /// The revision that the cluster of `--initial-peers` must reach before this node serves keys.
+    pub(crate) first_revision: Option<u64>,
+}
+
+impl Membership {
+    pub(crate) fn new(options: &ServeOptions) -> Self {
+        Self {
+            own_sources: crate::node::config::control::flags_of(options),
+            has_join_token: options.join.is_some() || options.join_file.is_some(),
+            first_revision: options.bootstrap.awaited_revision(),
+        }
+    }
+
+    pub(crate) fn follows_cluster(&self) -> bool {
+        self.own_sources.is_empty()
+    }
 }
 
 /// Removes the replication checkpoint of a node that starts outside its cluster. The keys will
@@ -94,16 +113,16 @@ pub(crate) fn follows_cluster(options: &ServeOptions) -> bool {
 /// # Errors
 /// If the node is still a member of a replicated cache, or the file cannot be removed.
 pub(crate) fn drop_stale_checkpoint(
-    options: &ServeOptions,
+    membership: &Membership,
     directory: Option<&Path>,
 ) -> Result<(), String> {
     let is_outside =
-        |directory: &&Path| !follows_cluster(options) || !data_dir::is_of_cluster(directory);
+        |directory: &&Path| !membership.follows_cluster() || !data_dir::is_of_cluster(directory);
     let Some(directory) = directory.filter(is_outside) else { return Ok(()) };
     let path = directory.join(CHECKPOINT_FILE);
     if data_dir::is_of_cluster(directory) && path.exists() {
-        let (flags, directory) =
-            (crate::node::config::control::flags_of(options).join(" and "), directory.display());
+        let flags = membership.own_sources.join(" and ");
+        let directory = directory.display();
         return Err(format!(
             "this node belongs to a replicated cache, and with {flags} it would serve stale keys \
              outside its cluster; start it without {flags}, or run `corelane cluster leave {directory}`"
@@ -119,13 +138,13 @@ pub(crate) fn drop_stale_checkpoint(
 /// Until then the node cannot know whether it belongs to a replica set, in which case its own copy
 /// of the keys may be stale.
 pub(crate) fn awaited_revision(
-    options: &ServeOptions,
+    membership: &Membership,
     directory: Option<&Path>,
     applied: Option<&ConfigState>,
 ) -> Option<u64> {
-    let directory = directory.filter(|_| follows_cluster(options))?;
+    let directory = directory.filter(|_| membership.follows_cluster())?;
     if !data_dir::is_of_cluster(directory) {
-        return (options.join.is_some() || options.join_file.is_some()).then_some(0);
+        return membership.has_join_token.then_some(0);
     }
     let replicated = applied.filter(|state| placement::spec_of(state).is_some());
     read_checkpoint(directory)

@@ -1,12 +1,12 @@
 //! Connects the job scheduler to its node: data directory, HTTP listeners, capacity and shutdown.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use controlplane::api::{AdminToken, TOKEN_FILE};
 use dataplane::shard::{RunState, ShardHandle};
-use jobs::{JobService, Offer, OwnListeners, ServiceOptions};
+use jobs::{JobService, Offer, OwnListeners, ServiceOptions, SharedFate};
 
 use crate::node::config::listeners::Listeners;
 use crate::node::config::upstream_tls;
@@ -61,11 +61,43 @@ fn offer(options: &ServeOptions) -> Offer {
     }
 }
 
+/// The flags of the node's scheduler and worker.
+pub(crate) struct JobOptions {
+    offer: Offer,
+    shared_fate: Option<SharedFate>,
+    worker_timeout: Duration,
+    outage_factor: u32,
+    upstream_ca: Option<PathBuf>,
+    is_dry_run: bool,
+    output_limit: u64,
+    drain_timeout: Duration,
+}
+
+impl JobOptions {
+    pub(crate) fn new(options: &ServeOptions) -> Self {
+        let guards_commands = options.worker && options.memory_limit != Some(0);
+        let shared_fate = guards_commands.then(SharedFate::detect).flatten();
+
+        Self {
+            offer: Offer { shares_fate: shared_fate.is_some(), ..offer(options) },
+            shared_fate,
+            worker_timeout: Duration::from_secs(options.worker_timeout.into()),
+            outage_factor: options.worker_outage_factor,
+            upstream_ca: options.upstream_ca.clone(),
+            is_dry_run: options.worker_dry_run,
+            output_limit: options.worker_output,
+            drain_timeout: Duration::from_secs(options.drain_timeout.into()),
+        }
+    }
+}
+
 /// The node's job service and its shutdown state.
 pub(crate) struct Jobs {
     pub(crate) service: Arc<JobService>,
     /// The token that authorizes writes on the admin port.
     pub(crate) token: Option<AdminToken>,
+    /// Why a command can take this node with it, if one can.
+    pub(crate) shared_fate: Option<SharedFate>,
     node: Arc<[Arc<ShardHandle>]>,
     /// How long running jobs may continue after shutdown begins (`--drain-timeout`).
     timeout: Duration,
@@ -78,7 +110,7 @@ impl Jobs {
     /// # Errors
     /// If the admin token cannot be created or read.
     pub(crate) fn new(
-        options: &ServeOptions,
+        options: &JobOptions,
         directory: Option<&Path>,
         listeners: &Listeners,
         node: &Arc<[Arc<ShardHandle>]>,
@@ -95,12 +127,12 @@ impl Jobs {
         let service = JobService::new(ServiceOptions {
             directory: directory.map(|path| path.join(jobs::DIR)),
             protected_paths: directory.map(data_dir::rewritten_paths).unwrap_or_default(),
-            offer: offer(options),
-            worker_timeout: Duration::from_secs(options.worker_timeout.into()),
-            worker_outage_factor: options.worker_outage_factor,
+            offer: options.offer.clone(),
+            worker_timeout: options.worker_timeout,
+            worker_outage_factor: options.outage_factor,
             trusted: upstream_tls::trusted(options.upstream_ca.clone()),
-            starts_nothing: options.worker_dry_run,
-            output_limit: options.worker_output,
+            starts_nothing: options.is_dry_run,
+            output_limit: options.output_limit,
             random: u64::from_ne_bytes(random()?),
             is_ending: Arc::new(is_ending),
         });
@@ -110,8 +142,15 @@ impl Jobs {
                 .map_err(|error| data_dir::explained(path, &path.join(TOKEN_FILE), &error))
         });
         let token = token.transpose()?;
-        let timeout = Duration::from_secs(options.drain_timeout.into());
-        Ok(Self { service: Arc::new(service), token, node: node.clone(), timeout, ending })
+
+        Ok(Self {
+            service: Arc::new(service),
+            token,
+            shared_fate: options.shared_fate,
+            node: node.clone(),
+            timeout: options.drain_timeout,
+            ending,
+        })
     }
 
     /// Stops starting job runs, and gives running jobs the same time to finish as at shutdown.

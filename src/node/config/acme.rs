@@ -82,12 +82,12 @@ pub(crate) fn settings(options: &ServeOptions) -> Option<AcmeSettings> {
 /// # Errors
 /// Returns a one-line error message for the operator.
 pub(crate) fn start(
-    options: &ServeOptions,
+    settings: Option<AcmeSettings>,
     plane: &Arc<ControlPlane>,
     directory: Option<PathBuf>,
     orders: &Orders,
 ) -> Result<(), String> {
-    let Some(settings) = settings(options) else { return Ok(()) };
+    let Some(settings) = settings else { return Ok(()) };
     if directory.is_none() {
         tracing::warn!(
             "--acme: without a data directory, each start orders new certificates, and CAs limit those; \

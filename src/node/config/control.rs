@@ -84,21 +84,27 @@ pub(in crate::node) fn flags_of(options: &ServeOptions) -> Vec<&'static str> {
     flags.into_iter().filter_map(|(flag, is_given)| is_given.then_some(flag)).collect()
 }
 
-/// Returns where `corelane apply` stores the configuration, or the reason why the configuration is
-/// read-only.
-pub(crate) fn home(
-    options: &ServeOptions,
-    directory: Option<PathBuf>,
-    token: Option<AdminToken>,
-) -> Home {
+/// Why the node rejects `corelane apply`, if its flags give the configuration another source.
+pub(crate) fn read_only_reason(options: &ServeOptions) -> Option<String> {
     if options.kubernetes.is_enabled {
-        return Home::ReadOnly(
+        return Some(
             "this node reads its configuration from Kubernetes; change it with kubectl".into(),
         );
     }
-    if !options.config.is_empty() || !options.proxy.is_empty() {
-        return Home::ReadOnly(how_to_move(options));
+    (!options.config.is_empty() || !options.proxy.is_empty()).then(|| how_to_move(options))
+}
+
+/// Returns where `corelane apply` stores the configuration, or the reason why the configuration is
+/// read-only.
+pub(crate) fn home(
+    read_only: Option<String>,
+    directory: Option<PathBuf>,
+    token: Option<AdminToken>,
+) -> Home {
+    if let Some(reason) = read_only {
+        return Home::ReadOnly(reason);
     }
+
     match directory.zip(token) {
         Some((path, token)) => Home::Directory { path, token },
         None => Home::ReadOnly(

@@ -27,6 +27,23 @@ const HEADING: &str = "Kubernetes";
 /// The default port of `--http`.
 const DEFAULT_HTTP_PORT: u16 = 8080;
 
+/// The flags that the controllers need.
+pub(crate) struct ControllerOptions {
+    kubernetes: KubernetesOptions,
+    trust_domain: Option<String>,
+    has_default_http: bool,
+}
+
+impl ControllerOptions {
+    pub(crate) fn new(options: &ServeOptions) -> Self {
+        Self {
+            kubernetes: options.kubernetes.clone(),
+            trust_domain: options.trust_domain.clone(),
+            has_default_http: options.http.is_none(),
+        }
+    }
+}
+
 /// The flags of `corelane serve` for Kubernetes.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct KubernetesOptions {
@@ -155,7 +172,7 @@ fn listen(flag: &str, address: SocketAddr) -> Result<TcpListener, String> {
 /// # Errors
 /// Returns a one-line error message for the operator.
 pub(crate) fn start(
-    options: &ServeOptions,
+    options: &ControllerOptions,
     data_dir: Option<&Path>,
     listeners: &Listeners,
     orders: &Orders,
@@ -186,7 +203,7 @@ pub(crate) fn start(
         })
     } else {
         let bound = listeners.bound().map(|address| (address.port(), listeners.is_tls(address)));
-        let default = options.http.is_none().then_some((DEFAULT_HTTP_PORT, false));
+        let default = options.has_default_http.then_some((DEFAULT_HTTP_PORT, false));
         let served = bridge.limits.config.clone();
         let traffic = Arc::new(move || outbound_traffic(served.subscribe().get()));
         Role::Gateway(GatewayOptions {

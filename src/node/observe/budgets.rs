@@ -8,10 +8,12 @@ use controlplane::admin::exposition::Page;
 use controlplane::stats::{Budget, Resources};
 use dataplane::publish::Publisher;
 use dataplane::shard::ShardHandle;
-use jobs::JobService;
-use proxy::{BodyStorage, ProxyError};
+use host_info::descriptors;
+use jobs::{JobRefusals, JobService};
+use proxy::{ActiveConfig, BodyStorage, ProxyError};
 use shards::settings::Settings;
 
+use crate::node::memory::{MemoryMonitor, MemoryReport};
 use crate::node::startup::shard_threads::ShardThreads;
 
 /// Reads the use of all budgets.
@@ -21,6 +23,8 @@ pub(crate) struct BudgetMeter {
     settings: Publisher<Settings>,
     jobs: Arc<JobService>,
     bodies: Arc<BodyStorage>,
+    served: Publisher<ActiveConfig>,
+    memory: MemoryMonitor,
     /// Number of file descriptors left for connections.
     max_connections: u64,
 }
@@ -30,6 +34,10 @@ pub(crate) struct BudgetMeter {
 pub(super) struct Refusals {
     keys: u64,
     redis_memory: u64,
+    http_memory: u64,
+    tasks: u64,
+    commands: u64,
+    attempts: u64,
     /// New connections for which the kernel had no descriptor.
     accepts: u64,
     redis_clients: u64,
@@ -45,10 +53,17 @@ impl BudgetMeter {
         threads: &ShardThreads,
         jobs: Arc<JobService>,
         bodies: Arc<BodyStorage>,
+        served: Publisher<ActiveConfig>,
+        memory: MemoryMonitor,
         max_connections: u64,
     ) -> Self {
         let shards = threads.handles.to_vec();
-        Self { shards, settings: threads.settings.clone(), jobs, bodies, max_connections }
+        let settings = threads.settings.clone();
+        Self { shards, settings, jobs, bodies, served, memory, max_connections }
+    }
+
+    pub(super) fn memory_report(&self) -> MemoryReport {
+        self.memory.report()
     }
 
     fn sum(&self, read: impl Fn(&ShardHandle) -> u64) -> u64 {
@@ -63,7 +78,13 @@ impl BudgetMeter {
     }
 
     pub(super) fn refusals(&self) -> Refusals {
+        let jobs = self.jobs.usage();
+
         Refusals {
+            http_memory: self.proxy_errors(ProxyError::NoMemory),
+            tasks: jobs.refused_tasks.count,
+            commands: jobs.killed_commands.count,
+            attempts: jobs.delayed_attempts.count,
             keys: self.sum(|it| it.shard_stats.refused_out_of_memory.get()),
             redis_memory: self.sum(|it| it.loop_stats.closed_evicted.get()),
             accepts: self.sum(|it| it.loop_stats.refused_descriptors.get()),
@@ -73,7 +94,7 @@ impl BudgetMeter {
             backends: self.proxy_errors(ProxyError::NoDescriptor)
                 + self.sum(|it| it.protocols.tcp.closed_no_descriptor.get()),
             spool: self.proxy_errors(ProxyError::SpoolFull),
-            job_output: self.jobs.usage().truncated_outputs,
+            job_output: jobs.lost_outputs.count,
         }
     }
 
@@ -84,8 +105,30 @@ impl BudgetMeter {
         for (budget, before) in budgets.iter_mut().zip(self.rows(resources, earlier)) {
             let totals = budget.refused_total.zip(before.refused_total);
             budget.recently_refused = totals.map_or(0, |(new, old)| new.saturating_sub(old));
+            if budget.recently_refused > 0 {
+                budget.holder = self.holder(budget);
+            }
         }
         budgets
+    }
+
+    /// The Service or job that holds most of a consumer's share.
+    fn holder(&self, budget: &Budget) -> Option<String> {
+        let named = |kind: &str, name: &str| {
+            format!("{kind} {}", name.strip_prefix("default/").unwrap_or(name))
+        };
+        let job = |refusals: JobRefusals| Some(named("Job", &refusals.job?));
+
+        match &*budget.consumer {
+            "backends" => {
+                Some(named("Service", self.served.subscribe().get().busiest_backend()?.0))
+            }
+            "tasks" => job(self.jobs.usage().refused_tasks),
+            "commands" => job(self.jobs.usage().killed_commands),
+            "attempts" => job(self.jobs.usage().delayed_attempts),
+            "job_output" => job(self.jobs.usage().lost_outputs),
+            _ => None,
+        }
     }
 
     fn rows(&self, resources: &Resources, refused: &Refusals) -> Vec<Budget> {
@@ -106,13 +149,15 @@ impl BudgetMeter {
         vec![
             row(Budget::ALL, process.used_bytes).limit(process.limit_bytes),
             row("keys", cache.used_bytes).limit(cache.limit_bytes).refused(refused.keys),
-            row("redis_clients", self.sum(|it| it.loop_stats.pending_output_bytes.get()))
+            row("redis_clients", self.sum(ShardHandle::redis_client_bytes))
                 .limit(client_limit)
                 .refused(refused.redis_memory),
+            row("http_clients", self.memory_report().http_bytes).refused(refused.http_memory),
             row("response_cache", responses.used_bytes).limit(responses.limit_bytes),
             row("spool", self.sum(|it| it.protocols.http.spool_memory.get()))
                 .limit(self.bodies.settings().spool_memory),
-            row("tasks", jobs.task_bytes).limit(jobs.max_task_bytes),
+            row("tasks", jobs.task_bytes).limit(jobs.max_task_bytes).refused(refused.tasks),
+            row("commands", jobs.command_bytes).refused(refused.commands),
         ]
     }
 
@@ -132,6 +177,9 @@ impl BudgetMeter {
                 .refused(refused.tcp_clients),
             row("backends", backends).refused(refused.backends),
             row("spool", self.bodies.open_files()).limit(self.bodies.settings().max_files),
+            row("attempts", self.jobs.usage().attempt_descriptors)
+                .limit(descriptors::max_for_attempts(descriptors::limit()))
+                .refused(refused.attempts),
         ];
         let all = row(Budget::ALL, consumers.iter().map(|it| it.used).sum())
             .limit(self.max_connections)

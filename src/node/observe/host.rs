@@ -7,6 +7,7 @@ use std::io::{BufRead, BufReader};
 
 use controlplane::stats::HostWarning;
 use driver::{DriverChoice, DriverKind};
+use jobs::SharedFate;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, ResolveFlags, StatxFlags, openat2, statx};
 use rustix::io::Errno;
 use rustix::process::{PidfdFlags, getpid, pidfd_open};
@@ -42,6 +43,19 @@ impl HostCheck {
             ));
         }
         Self { at_start }
+    }
+
+    /// Adds the advice for a node that shares the fate of its commands.
+    pub(crate) fn with_shared_fate(mut self, cause: Option<SharedFate>) -> Self {
+        if let Some(cause) = cause {
+            let cause =
+                format!("a command that runs out of memory can end this node, since {cause}");
+            let remedy = "Run commands in a separate `corelane worker`, and start the node without --worker.";
+
+            tracing::warn!("{cause}. {remedy}");
+            self.at_start.push(warning("shared_fate", cause, remedy));
+        }
+        self
     }
 
     /// The warnings from startup, and the current one about memory mappings.

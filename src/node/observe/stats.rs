@@ -33,7 +33,7 @@ use crate::node::observe::budgets::BudgetMeter;
 use crate::node::observe::host::HostCheck;
 use crate::node::observe::recorder::{Recorder, SAMPLE_INTERVAL, Sample, Totals};
 use crate::node::observe::{keys, metrics, process, route_list};
-use crate::node::startup::budgets::available_memory;
+use crate::node::startup::budgets::MemoryBudgets;
 use crate::node::startup::control_setup::NodeServices;
 use crate::node::startup::crashes::RecentCrashes;
 use crate::node::startup::loaded_size::LoadedSize;
@@ -120,6 +120,8 @@ impl NodeStatsSource {
         loop {
             let elapsed = since_epoch().as_nanos() % SAMPLE_INTERVAL.as_nanos();
             std::thread::sleep(SAMPLE_INTERVAL - Duration::from_nanos(elapsed as u64));
+            host_info::descriptors::keep_reserve(); // the limit of open files may have changed
+
             let (sample, end) = (self.sample(), interval_end());
             let totals = sample.totals;
             self.recorder().add_sample(sample);
@@ -184,13 +186,17 @@ impl NodeStatsSource {
         let cache = Usage { used_bytes: used.sum(), limit_bytes: settings.get().maxmemory };
         let policy = settings.get().policy;
         drop(settings);
+
+        // The pages of the program can be reclaimed, and may be charged to another cgroup.
+        let memory = MemoryBudgets::of_process();
+        let own_bytes = self.budgets.memory_report().own_bytes.filter(|_| memory.has_own_limit());
         Resources {
             cache,
             cache_evicts: self.can_evict(policy, cache),
             cache_loaded_bytes: self.loaded_size.recent_excess(),
             process: Usage {
-                used_bytes: process::resident_bytes(),
-                limit_bytes: available_memory(),
+                used_bytes: own_bytes.unwrap_or_else(process::resident_bytes),
+                limit_bytes: memory.process_limit(),
             },
             disk: self.data_dir.as_deref().and_then(process::disk_usage).unwrap_or_default(),
         }
@@ -263,8 +269,11 @@ impl StatsSource for NodeStatsSource {
             self.data_dir.as_deref().and_then(process::inode_usage).unwrap_or_default();
         let policies = self.served.subscribe().get().limit_policies();
         let resources = self.resources();
+        let memory = self.budgets.memory_report();
 
         NodeHealth {
+            keys_lack_memory: memory.are_keys_limited(),
+            crowded_memory: memory.crowded,
             budgets: self.budgets(&resources),
             resources,
             recent_crashes: self.crashes.count(),

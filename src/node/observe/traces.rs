@@ -11,7 +11,6 @@ use proxy::{LogSender, LogSink, access_log};
 
 use crate::node::config::upstream_tls;
 use crate::node::observe::access_log::LogThread;
-use crate::node::options::ServeOptions;
 
 /// A log sink that turns each write of the log thread into one OTLP export.
 struct SpanSink(Exporter);
@@ -43,19 +42,8 @@ impl LogSink for SpanSink {
     }
 }
 
-/// Starts the span export thread if `--otlp` is given, and returns it with a sender for each shard.
-///
-/// # Errors
-/// Returns a one-line error message for the operator.
-pub(crate) fn start(
-    options: &ServeOptions,
-    shards: usize,
-) -> Result<(Option<LogThread>, Vec<LogSender>), String> {
-    start_for(options.otlp.clone(), "corelane".into(), options.upstream_ca.clone(), shards)
-}
-
-/// Starts the span export thread like [`start`], with a given `service.name` and a file of extra
-/// CAs for the collector.
+/// Starts the span export thread if there is a collector, and returns it with a sender for each shard.
+/// `service` is the `service.name`, and `authorities` a file of extra CAs for the collector.
 pub(crate) fn start_for(
     collector: Option<Collector>,
     service: String,

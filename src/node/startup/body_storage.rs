@@ -21,6 +21,23 @@ pub(crate) struct SpoolDirectoryError {
     cause: io::Error,
 }
 
+/// The flags of the spool.
+pub(crate) struct SpoolOptions {
+    directory: Option<PathBuf>,
+    max_node_bytes: u64,
+    max_client_bytes: u64,
+}
+
+impl SpoolOptions {
+    pub(crate) fn new(options: &ServeOptions) -> Self {
+        Self {
+            directory: options.spool_dir.clone(),
+            max_node_bytes: options.spool_size,
+            max_client_bytes: options.spool_client_size.unwrap_or(options.spool_size / 2),
+        }
+    }
+}
+
 /// The settings of a process without flags for the spool, which has `descriptors` for connections.
 pub(crate) fn default_settings(descriptors: u64, seed: u64) -> BodyStorageSettings {
     let memory = MemoryBudgets::of_process();
@@ -50,17 +67,17 @@ pub(crate) fn check_directory(options: &ServeOptions) -> Result<(), SpoolDirecto
 
 /// Applies a node's flags to `defaults`.
 pub(crate) fn of_node(
-    options: &ServeOptions,
+    options: &SpoolOptions,
     data_directory: Option<&Path>,
     defaults: BodyStorageSettings,
 ) -> Arc<BodyStorage> {
-    let directory = options.spool_dir.as_deref().or(data_directory).unwrap_or(&defaults.directory);
+    let directory = options.directory.as_deref().or(data_directory).unwrap_or(&defaults.directory);
 
     create(BodyStorageSettings {
         directory: super::data_dir::absolute(directory),
         protected_directories: data_directory.map(rewritten_paths).unwrap_or_default(),
-        max_node_bytes: options.spool_size,
-        max_client_bytes: options.spool_client_size.unwrap_or(options.spool_size / 2),
+        max_node_bytes: options.max_node_bytes,
+        max_client_bytes: options.max_client_bytes,
         ..defaults
     })
 }

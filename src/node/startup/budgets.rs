@@ -1,10 +1,11 @@
 //! The default shares of a node's memory and file descriptors, for each of its consumers.
 //!
-//! `observe::budgets` reports their use. docs/operate/budgets.md lists them for users.
+//! `observe::budgets` reports their use. docs/operate/budgets.md lists them for users. The shares of
+//! descriptors that lower crates apply by themselves are in `host_info::descriptors`.
 
-use std::sync::LazyLock;
+use std::sync::OnceLock;
 
-const LOG_TARGET: &str = "corelane::node::scheduler";
+use host_info::memory::MemoryGauge;
 
 /// Default size of the HTTP response cache, unless that exceeds its share.
 const RESPONSE_CACHE_BYTES: u64 = 256 << 20;
@@ -12,6 +13,8 @@ const RESPONSE_CACHE_BYTES: u64 = 256 << 20;
 const BODY_BUFFER_BYTES: u64 = 256 << 20;
 /// Default memory for the spool.
 const SPOOL_BYTES: u64 = 32 << 20;
+
+static BUDGETS: OnceLock<MemoryBudgets> = OnceLock::new();
 
 /// The memory limit of the node's cgroup, if that is below the memory of the machine.
 fn container_memory() -> Option<u64> {
@@ -26,7 +29,10 @@ pub(crate) fn available_memory() -> u64 {
 /// The limits in bytes that apply unless a flag or setting gives another value. `None` is no limit.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct MemoryBudgets {
-    container: Option<u64>,
+    /// The value of `--memory-limit`.
+    flag: Option<u64>,
+    /// The tasks of all jobs, with their records.
+    tasks: Option<u64>,
     /// The default of `maxmemory-clients`.
     pub(crate) redis_clients: Option<u64>,
     /// The default of `--proxy-cache-memory`.
@@ -40,11 +46,17 @@ pub(crate) struct MemoryBudgets {
 }
 
 impl MemoryBudgets {
-    /// The budgets for the container in which this process has started.
+    /// Fixes the budgets of a node, before any is used. `flag` is `--memory-limit`.
+    pub(crate) fn set_for_node(flag: Option<u64>) {
+        let limits = flag.filter(|limit| *limit > 0).into_iter().chain(container_memory());
+        let budgets = BUDGETS.get_or_init(|| Self { flag, ..Self::within(limits.min()) });
+
+        jobs::TASK_MEMORY.set_share(budgets.tasks.unwrap_or(u64::MAX));
+    }
+
+    /// The budgets of this node, or else those for the container in which this process has started.
     pub(crate) fn of_process() -> &'static Self {
-        static BUDGETS: LazyLock<MemoryBudgets> =
-            LazyLock::new(|| MemoryBudgets::within(container_memory()));
-        &BUDGETS
+        BUDGETS.get_or_init(|| Self::within(container_memory()))
     }
 
     fn within(container: Option<u64>) -> Self {
@@ -52,7 +64,8 @@ impl MemoryBudgets {
         let at_most = |default: u64, divisor| share(divisor).map_or(default, |it| it.min(default));
 
         Self {
-            container,
+            flag: None,
+            tasks: share(8),
             redis_clients: share(4),
             response_cache: at_most(RESPONSE_CACHE_BYTES, 8),
             body_buffers: at_most(BODY_BUFFER_BYTES, 8),
@@ -61,13 +74,24 @@ impl MemoryBudgets {
         }
     }
 
-    /// Warns if the kernel would kill the node before the cache reaches its own limit.
-    pub(crate) fn check_maxmemory(&self, maxmemory: u64) {
-        if let Some(limit) = self.container.filter(|limit| maxmemory == 0 || maxmemory >= *limit) {
-            tracing::warn!(target: LOG_TARGET,
-                "the kernel kills this node at {} MiB of memory, and the cache has no lower limit; set --maxmemory",
-                limit >> 20
-            );
+    /// Whether a container or `--memory-limit` limits the node.
+    pub(crate) fn has_own_limit(&self) -> bool {
+        self.tasks.is_some()
+    }
+
+    /// The limit of `--memory-limit`, or else that of the cgroup or machine.
+    pub(crate) fn process_limit(&self) -> u64 {
+        self.flag.filter(|limit| *limit > 0).unwrap_or_else(available_memory)
+    }
+
+    /// Measures the memory against [`Self::process_limit`]. `None` with `--memory-limit 0`.
+    pub(crate) fn gauge(&self) -> Option<MemoryGauge> {
+        match self.flag {
+            Some(0) => None,
+            Some(limit) => MemoryGauge::of_process(limit),
+            None => jobs::memory_group()
+                .and_then(|group| MemoryGauge::of_group(&group))
+                .or_else(MemoryGauge::of_machine),
         }
     }
 }
@@ -99,5 +123,6 @@ mod tests {
         assert_eq!(mebibytes(None), [0, 256, 256, 32]);
         assert_eq!(mebibytes(Some(8_192)), [2_048, 256, 256, 32]);
         assert_eq!(mebibytes(Some(256)), [64, 32, 32, 8]);
+        assert_eq!(MemoryBudgets::within(Some(256 << 20)).tasks, Some(32 << 20));
     }
 }

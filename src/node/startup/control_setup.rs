@@ -42,6 +42,7 @@ use crate::node::observe::stats::NodeStatsSource;
 use crate::node::options::ServeOptions;
 use crate::node::signals::{self, EarlyHangup, OrderQueue, Orders};
 use crate::node::startup::crashes::RecentCrashes;
+use crate::node::startup::phase_options::ControlOptions;
 use crate::node::startup::shard_threads::ShardThreads;
 use crate::node::startup::sockets::PortRegistry;
 use crate::node::startup::storage::NodeStorage;
@@ -75,6 +76,8 @@ pub(crate) struct AdminSockets {
 
 /// The state of the initial configuration, which the control thread takes over for reloads.
 pub(crate) struct ConfigSetup {
+    /// The flags, from which each reload builds the configuration again.
+    pub(crate) options: ServeOptions,
     pub(crate) compiler: Arc<Compiler>,
     pub(crate) listeners: Listeners,
     pub(crate) ports: PortRegistry,
@@ -94,7 +97,7 @@ pub(crate) struct ConfigSetup {
 
 /// The parts of a running node that the control plane uses.
 pub(crate) struct NodeServices<'a> {
-    pub(crate) options: &'a ServeOptions,
+    pub(crate) options: &'a ControlOptions,
     pub(crate) shards: &'a ShardThreads,
     /// The configuration that the shards' proxies serve.
     pub(crate) served: &'a Publisher<ActiveConfig>,
@@ -135,7 +138,7 @@ impl ControlSetup {
         config.record_initial(listed, node.served);
         let (bridge, peer) = cluster.connect(node, &config, &orders, awaited_revision)?;
         let kubernetes = kubernetes::start(
-            options,
+            &options.kubernetes,
             node.storage.path.as_deref(),
             &config.listeners,
             &orders,
@@ -144,7 +147,11 @@ impl ControlSetup {
         )?;
         let known = config.applied.clone().unwrap_or_default();
         let revision = known.revision();
-        let home = control::home(options, node.storage.path.clone(), node.jobs.token.clone());
+        let home = control::home(
+            options.read_only.clone(),
+            node.storage.path.clone(),
+            node.jobs.token.clone(),
+        );
         let plane = ControlPlane::new(
             config.compiler.clone(),
             home,
@@ -165,7 +172,7 @@ impl ControlSetup {
         let view = node.view(&config, &bridge, plane.clone());
         let admin = admin::spawn(ports, Arc::new(view), plane.clone())
             .map_err(|error| format!("cannot serve the admin port: {error}"))?;
-        let timeout = Nanos(u64::from(options.drain_timeout) * 1_000_000_000);
+        let timeout = Nanos(u64::from(options.drain_seconds) * 1_000_000_000);
         shards.handles.iter().for_each(|shard| shard.limit_drain(timeout));
         // In a rolling update, other pods take over at once, so no request needs to fail.
         if kubernetes.is_some() {
@@ -205,7 +212,8 @@ impl ClusterSetup {
         self.links.claim(LinkKind::REPLICATION, move |link| claimant.accept(link));
         let served_revision = config.applied.as_ref().map(|state| state.revision());
         let host =
-            HostCheck::run(node.options.driver, &shards.driver, shards.settings.subscribe().get());
+            HostCheck::run(node.options.driver, &shards.driver, shards.settings.subscribe().get())
+                .with_shared_fate(node.jobs.shared_fate);
         let stats = NodeStatsSource::start(node, config.stats.clone(), host)
             .map_err(|error| format!("cannot start a thread: {error}"))?;
         let bridge = Arc::new(ClusterBridge {
@@ -220,9 +228,10 @@ impl ClusterSetup {
             shards: (shards.handles.clone(), shards.wakers.clone()),
         });
         let peer = PeerOptions {
-            address: options.peer.clone(),
-            join: options.join.clone().or_else(|| Some(options.join_file.clone()?.0)),
-            trust_domain: options.trust_domain.clone(),
+            address: options.peer.address.clone(),
+            join: options.peer.join.clone(),
+            is_proxy_only: options.peer.is_proxy_only,
+            trust_domain: options.peer.trust_domain.clone(),
             discovery: self.bootstrap.discovery,
             initial_config: self.bootstrap.initial_config,
             inherited: self.inherited_peer_port,
@@ -241,9 +250,9 @@ impl ConfigSetup {
     }
 
     fn into_reload(self, node: &NodeServices<'_>, access_log: Option<&LogThread>) -> Reload {
-        let NodeServices { options, shards, served, jobs, mesh, .. } = *node;
+        let NodeServices { shards, served, jobs, mesh, .. } = *node;
         Reload {
-            options: options.clone(),
+            options: self.options,
             compiler: self.compiler,
             endpoints: self.endpoints,
             served: served.clone(),
@@ -294,7 +303,7 @@ impl NodeServices<'_> {
             limits: bridge.limits.clone(),
             names: config.names.stats(),
             is_forming: bridge.is_forming.clone(),
-            sums_shards: self.options.sum_shard_metrics,
+            sums_shards: self.options.sums_shard_metrics,
         }
     }
 }

@@ -11,21 +11,23 @@ use routing::config::CompiledConfig;
 use shards::link::LinkKind;
 use shards::settings::Settings;
 
+use super::body_storage::SpoolOptions;
 use super::budgets::MemoryBudgets;
 use super::control_setup::{ConfigSetup, ControlSetup};
 use super::key_sources::KeySources;
+use super::phase_options::DataPlaneOptions;
 use super::proxy_setup::ProxySetups;
 use super::shard_threads::{ShardSetup, ShardThreads};
 use super::sockets::Addresses;
-use super::storage::{NodeStorage, StorageOptions};
+use super::storage::{NodeStorage, StorageFlags, StorageOptions};
 use super::telemetry::TelemetryPorts;
 use super::{body_storage, data_dir};
-use crate::node::cluster::replication;
+use crate::node::cluster::replication::{self, Membership};
 use crate::node::cluster::scheduler::Jobs;
 use crate::node::enqueue::TaskBridge;
+use crate::node::memory::MemoryMonitor;
 use crate::node::observe::budgets::BudgetMeter;
 use crate::node::observe::logging::Log;
-use crate::node::options::ServeOptions;
 use crate::node::random::random;
 use crate::node::upgrade::Inheritance;
 
@@ -61,7 +63,7 @@ impl DataPlaneSetup {
     /// Starts the shards. Also returns the keys that they are to load.
     pub(crate) fn start(
         self,
-        options: &ServeOptions,
+        options: DataPlaneOptions,
         inherited: &mut Inheritance,
         control: &mut ControlSetup,
         addresses: &Addresses,
@@ -71,20 +73,18 @@ impl DataPlaneSetup {
         let configured = Arc::new(Mutex::new(shards.settings.clone()));
         inherited.carry_settings(&mut shards.settings);
 
-        let mut storage = open_storage(options, inherited, &shards, &control.config, addresses)?;
-        limit_response_cache(options.proxy_cache_memory, &shards);
+        let mut storage =
+            open_storage(&options.storage, inherited, &shards, &control.config, addresses)?;
+        limit_response_cache(options.response_cache_bytes, &shards);
         let redis_server = options.redis_server.as_deref();
         let keys = KeySources::prepare(redis_server, inherited, &mut shards, &mut storage)?;
-        if addresses.resp.is_some() {
-            MemoryBudgets::of_process().check_maxmemory(shards.settings.maxmemory);
-        }
 
         let listeners = &control.config.listeners;
-        let jobs = Jobs::new(options, storage.path.as_deref(), listeners, &shards.handles)?;
+        let jobs = Jobs::new(&options.jobs, storage.path.as_deref(), listeners, &shards.handles)?;
         let (tasks, task_ports) = TaskBridge::new(&jobs.service, shards.cores.len())
             .map_err(|error| error.to_string())?;
 
-        let bodies = open_body_storage(options, &storage, max_connections)?;
+        let bodies = open_body_storage(&options.spool, &storage, max_connections)?;
         let mut proxies = ProxySetups::new(
             listeners,
             (routes, &control.config.inputs),
@@ -98,19 +98,25 @@ impl DataPlaneSetup {
         proxies.connect_tasks(task_ports);
         let served = proxies.served.clone();
 
-        replication::drop_stale_checkpoint(options, storage.path.as_deref())?;
-        let awaited_revision = awaited_revision(options, &storage, &control.config);
+        let membership = &options.membership;
+        replication::drop_stale_checkpoint(membership, storage.path.as_deref())?;
+        let awaited_revision = awaited_revision(membership, &storage, &control.config);
         let (ports, shard_ports) = ThreadPorts::new(shards.cores.len(), awaited_revision.is_some());
         shards.replication = shard_ports;
-        let limits = start_limits(options, &mut shards, &control.cluster.links, &storage)?;
+        let limits = start_limits(membership, &mut shards, &control.cluster.links, &storage)?;
 
         let shards = shards.start(proxies, &mut storage, log)?;
         tasks.prepare_for(served.subscribe().get(), &shards.wakers).map_err(|it| it.to_string())?;
         let directory = control.cluster.links.directory().clone();
-        let announced = replication::announced(options, addresses);
+        let announced = replication::announced(options.announced, addresses);
         let replication = replication::set_up(ports, &shards, &storage, directory, announced)?;
 
-        let budgets = BudgetMeter::new(&shards, jobs.service.clone(), bodies, max_connections);
+        let memory = MemoryMonitor::start(&shards, jobs.service.clone())
+            .map_err(|error| format!("cannot start a thread: {error}"))?;
+        let service = jobs.service.clone();
+        let budgets =
+            BudgetMeter::new(&shards, service, bodies, served.clone(), memory, max_connections);
+
         let tasks = Arc::new(tasks);
         let data_plane = DataPlane {
             replication,
@@ -134,7 +140,7 @@ fn limit_response_cache(flag: Option<u64>, shards: &ShardSetup) {
 }
 
 fn open_body_storage(
-    options: &ServeOptions,
+    options: &SpoolOptions,
     storage: &NodeStorage,
     max_connections: u64,
 ) -> Result<Arc<BodyStorage>, String> {
@@ -143,16 +149,16 @@ fn open_body_storage(
 }
 
 fn awaited_revision(
-    options: &ServeOptions,
+    membership: &Membership,
     storage: &NodeStorage,
     config: &ConfigSetup,
 ) -> Option<u64> {
-    replication::awaited_revision(options, storage.path.as_deref(), config.applied.as_deref())
-        .max(options.bootstrap.awaited_revision())
+    replication::awaited_revision(membership, storage.path.as_deref(), config.applied.as_deref())
+        .max(membership.first_revision)
 }
 
 fn open_storage(
-    options: &ServeOptions,
+    options: &StorageFlags,
     inherited: &Inheritance,
     shards: &ShardSetup,
     config: &ConfigSetup,
@@ -160,8 +166,8 @@ fn open_storage(
 ) -> Result<NodeStorage, String> {
     let wanted = StorageOptions {
         durability: inherited.durability(shards.settings.durability),
-        is_explicit: options.durability.is_some() || config.keyspace.durability.is_some(),
-        has_configuration: config.applied.is_some() || options.acme.email.is_some(),
+        is_explicit: options.has_durability || config.keyspace.durability.is_some(),
+        has_configuration: config.applied.is_some() || options.has_acme,
     };
     NodeStorage::open(options, wanted, addresses.resp, shards.cores.len())
 }
@@ -169,7 +175,7 @@ fn open_storage(
 /// Starts the node's rate limit service, and connects it to the shards and to the port for other
 /// cluster nodes.
 fn start_limits(
-    options: &ServeOptions,
+    membership: &Membership,
     shards: &mut ShardSetup,
     links: &PeerLinks,
     storage: &NodeStorage,
@@ -179,7 +185,7 @@ fn start_limits(
         max_buckets: shards.settings.limit_buckets,
         directory: links.directory().clone(),
         data_dir: storage.path.clone(),
-        is_rejoining: replication::follows_cluster(options)
+        is_rejoining: membership.follows_cluster()
             && storage.path.as_deref().is_some_and(data_dir::is_of_cluster),
     })
     .map_err(|error| format!("cannot start the limit service: {error}"))?;

@@ -14,6 +14,7 @@ pub(crate) mod key_sources;
 pub(crate) mod loaded_size;
 pub(crate) mod memcached;
 pub(crate) mod node_settings;
+pub(crate) mod phase_options;
 pub(crate) mod preload;
 pub(crate) mod prepare;
 pub(crate) mod proxy_setup;

@@ -79,6 +79,8 @@ pub(crate) fn settings(options: &ServeOptions, keyspace: &Keyspace) -> Result<Se
 pub(crate) fn limit_clients(settings: &mut Settings, shards: usize) -> Result<u64, String> {
     let own = own_descriptors(shards);
     let files = net::raise_file_limit();
+    host_info::descriptors::keep_reserve();
+
     let left = files.saturating_sub(own);
     if left < MIN_CLIENTS {
         let enough = (own + MIN_CLIENTS).next_power_of_two().max(1024);

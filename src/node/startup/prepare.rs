@@ -133,6 +133,7 @@ impl Prepared {
             health: sockets.health,
         };
         let config = ConfigSetup {
+            options: options.clone(),
             compiler,
             listeners: sockets.http,
             ports: sockets.ports,

@@ -149,6 +149,33 @@ impl JournalView {
     }
 }
 
+/// The flags that concern the data directory.
+pub(crate) struct StorageFlags {
+    /// The value of `--data-dir`.
+    data_dir: Option<PathBuf>,
+    /// The data directory of a node that stores something.
+    path: Option<PathBuf>,
+    key_shards: Option<u16>,
+    journal_writes: JournalWrites,
+    /// Whether `--durability` is given.
+    pub(crate) has_durability: bool,
+    /// Whether `--acme` is given.
+    pub(crate) has_acme: bool,
+}
+
+impl StorageFlags {
+    pub(crate) fn new(options: &ServeOptions) -> Self {
+        Self {
+            data_dir: options.data_dir.clone(),
+            path: data_dir::path(options),
+            key_shards: options.key_shards.fixed(),
+            journal_writes: options.journal_writes,
+            has_durability: options.durability.is_some(),
+            has_acme: options.acme.email.is_some(),
+        }
+    }
+}
+
 /// The storage settings that the flags and documents request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StorageOptions {
@@ -168,17 +195,17 @@ impl NodeStorage {
     /// # Errors
     /// If the directory is required but unusable or locked by another node.
     pub(crate) fn open(
-        options: &ServeOptions,
+        options: &StorageFlags,
         wanted: StorageOptions,
         address: Option<SocketAddr>,
         shards: usize,
     ) -> Result<Self, String> {
         let partition = Partition::new(shards as u16).ok_or("too many shards")?;
-        let partition = partition.with_key_shards(options.key_shards.fixed().unwrap_or(0));
+        let partition = partition.with_key_shards(options.key_shards.unwrap_or(0));
         let StorageOptions { durability, is_explicit, has_configuration } = wanted;
         let stores_keys = durability != Durability::None;
         let has_directory = stores_keys || has_configuration;
-        let path = if has_directory { data_dir::path(options) } else { options.data_dir.clone() };
+        let path = if has_directory { options.path.clone() } else { options.data_dir.clone() };
         let is_promised = stores_keys && is_explicit;
         let user = address.map_or_else(|| "--resp off".into(), |at| at.to_string());
         if path.is_none() && is_promised {

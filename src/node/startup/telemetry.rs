@@ -2,9 +2,9 @@
 
 use proxy::{LogSender, TraceSetup};
 
+use super::phase_options::TelemetryOptions;
 use crate::node::observe::access_log::{self, LogThread};
 use crate::node::observe::traces;
-use crate::node::options::ServeOptions;
 
 /// The two threads. Dropping this writes the last lines and spans, so it must outlive the shards.
 pub(crate) struct Telemetry {
@@ -20,11 +20,12 @@ pub(crate) struct TelemetryPorts {
 
 impl Telemetry {
     pub(crate) fn start(
-        options: &ServeOptions,
+        options: TelemetryOptions,
         shards: usize,
     ) -> Result<(Self, TelemetryPorts), String> {
         let (access_log, log_senders) = access_log::start(options.access_log.as_deref(), shards)?;
-        let (traces, trace_senders) = traces::start(options, shards)?;
+        let (traces, trace_senders) =
+            traces::start_for(options.collector, "corelane".into(), options.collector_ca, shards)?;
 
         let percent = options.trace_percent;
         let tracers = trace_senders.into_iter().map(|sender| TraceSetup { sender, percent });

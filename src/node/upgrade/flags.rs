@@ -111,6 +111,7 @@ fn fixed_change(old: &ServeOptions, new: &ServeOptions, has_journal: bool) -> Op
         ("--durability to or from none", switches_journal),
         ("--resp-socket", old.resp_socket != new.resp_socket),
         ("--peer", format!("{:?}", old.peer) != format!("{:?}", new.peer)),
+        ("--proxy-only", new.proxy_only && !old.proxy_only),
         ("--trust-domain", old.trust_domain != new.trust_domain),
         ("--kubernetes", old.kubernetes.is_enabled != new.kubernetes.is_enabled),
         ("--config or --proxy on a member of a cluster", switches_source && is_member()),

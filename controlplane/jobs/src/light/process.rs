@@ -127,6 +127,7 @@ impl LightWorker {
             identity: directory.mark(),
             own_listeners: Arc::default(),
             reaper: Default::default(),
+            commands: Arc::default(),
             engine: find_container_engine(),
             allowed_volumes: offer.volumes.clone(),
             workspaces: Workspaces::new(&directory.output(), &directory.mark()),

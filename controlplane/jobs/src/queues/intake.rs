@@ -28,9 +28,9 @@ pub enum TaskRejection {
 impl From<RequestError> for TaskRejection {
     fn from(error: RequestError) -> Self {
         match error {
-            RequestError::Task(TaskError::JobFull { .. } | TaskError::TableFull { .. }) => {
-                Self::Full
-            }
+            RequestError::Task(
+                TaskError::JobFull { .. } | TaskError::TableFull { .. } | TaskError::OutOfMemory,
+            ) => Self::Full,
             RequestError::Task(TaskError::UnsuitableJob { .. }) => Self::Closed(error.to_string()),
             RequestError::UnknownJob(_)
             | RequestError::Parameter(ParameterError::Unknown { .. }) => Self::OtherConfiguration,

@@ -17,7 +17,7 @@ use super::parameters::{allows_masked_outputs, is_passed_on, with_parameters};
 use super::queue::{Place, Rank};
 use super::sensors::limit_check;
 use super::workers::{Demand, RunRequirements, Target};
-use super::{Effect, LATE, Launch, Offer, Scheduler};
+use super::{Effect, LATE, Launch, Offer, Scheduler, returning};
 use crate::protocol::AttemptResult;
 use crate::queues::Queues;
 use crate::run_result::RunResult;
@@ -83,7 +83,7 @@ impl Scheduler {
     /// Registers a worker that is new, has returned or has restarted.
     pub fn join(&mut self, id: WorkerId, hello: &WorkerHello, now: Timestamp) {
         if self.workers.get(id).is_some() {
-            self.lose(id, "its node restarted during the run", now);
+            self.lose(id, returning::RESTARTED, now);
         }
         let WorkerHello { session, attempts, .. } = hello;
         self.workers.add(id, *session);
@@ -101,8 +101,7 @@ impl Scheduler {
                 // The same process would know the attempt if it had received the order.
                 (false, true) => self.never_began(run, now),
                 (false, false) => {
-                    let reason = "its node ended during the run".into();
-                    self.over(run, Ending::Unknown, reason, now);
+                    self.over(run, Ending::Unknown, returning::ENDED.into(), now);
                 }
             }
         }

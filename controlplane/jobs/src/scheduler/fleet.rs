@@ -25,6 +25,8 @@ pub(super) struct Fleet {
     namespaces: HashMap<String, usize>,
     /// The number of workers that can run commands, and the number that can send HTTP requests.
     capable: [usize; 2],
+    /// The workers whose latest offer had [`Offer::shares_fate`], including those that are lost.
+    sharing_fate: BTreeSet<WorkerId>,
     /// The number of workers that have as many orders in flight as they may.
     full_windows: usize,
     reservations: HashMap<WorkerId, Reservation>,
@@ -57,12 +59,26 @@ impl Fleet {
     }
 
     pub(super) fn remove(&mut self, id: WorkerId) {
-        self.set_offer(id, &Offer::default());
+        self.replace_offer(id, &Offer::default());
         self.full_windows -=
             usize::from(self.workers.remove(&id).is_some_and(|it| it.has_full_window()));
     }
 
+    /// Whether a command may be the cause of a worker's crash.
+    pub(super) fn has_shared_fate(&self) -> bool {
+        !self.sharing_fate.is_empty()
+    }
+
     pub(super) fn set_offer(&mut self, id: WorkerId, offer: &Offer) {
+        if offer.shares_fate {
+            self.sharing_fate.insert(id);
+        } else {
+            self.sharing_fate.remove(&id);
+        }
+        self.replace_offer(id, offer);
+    }
+
+    fn replace_offer(&mut self, id: WorkerId, offer: &Offer) {
         if self.get(id).is_none_or(|worker| worker.offer == *offer) {
             return;
         }
@@ -173,7 +189,18 @@ impl Fleet {
             };
             best.map(|(.., id)| id)
         };
-        match (need.target, self.with_rarest_label(demand)) {
+
+        // A command that ends its node must not go on to the next one.
+        let is_back = |id: &WorkerId| {
+            self.get(*id).is_some_and(|it| it.suits(demand) && !it.is_closed && !it.is_silent)
+        };
+        let crashed = need.crashed.filter(|_| self.has_shared_fate()).filter(is_back);
+        let target = match (need.target, crashed) {
+            (Target::Any, Some(id)) => Target::Only(id),
+            (target, _) => target,
+        };
+
+        match (target, self.with_rarest_label(demand)) {
             (Target::Every, _) => return None,
             (Target::Only(id), _) => return best_of(&mut [id].into_iter()),
             (Target::Any, Some(ids)) if ids.len() <= FEW_WORKERS => {
@@ -388,7 +415,14 @@ mod tests {
         };
         let strategy = if random.bool() { Strategy::Fit } else { Strategy::Spread };
         let avoided = (0..random.u8(0..2)).map(|_| WorkerId(random.u64(0..60))).collect();
-        RunRequirements { demand, target: Target::Any, strategy, avoided, over_share: None }
+        RunRequirements {
+            demand,
+            target: Target::Any,
+            strategy,
+            avoided,
+            crashed: None,
+            over_share: None,
+        }
     }
 
     fn random_offer(random: &mut fastrand::Rng) -> Offer {

@@ -164,10 +164,16 @@ impl Scheduler {
                 return self.end(id, ending, detail, now);
             }
             _ if throttled_until.is_some() => throttled_until.map(|at| (at, run.failures)),
-            Ending::Unknown if spec.delivery == Delivery::AtLeastOnce => Some((
-                now.saturating_add(returning::backoff(run)).unwrap_or(Timestamp::MAX),
-                run.failures,
-            )),
+            Ending::Unknown if spec.delivery == Delivery::AtLeastOnce => {
+                let is_suspect = self.workers.has_shared_fate()
+                    && returning::is_command_lost_in_crash(spec, run, &detail);
+                let wait = if is_suspect {
+                    returning::crash_backoff(run)
+                } else {
+                    returning::backoff(run)
+                };
+                Some((now.saturating_add(wait).unwrap_or(Timestamp::MAX), run.failures))
+            }
             Ending::Failed | Ending::TimedOut if spec.check_interval().is_some() => {
                 let wait_for = spec.pipeline.wait_for.as_ref();
                 return wait_for.map_or((), |wait_for| self.check_again(id, wait_for, detail, now));
@@ -321,7 +327,12 @@ impl Scheduler {
                 0 => Duration::ZERO,
                 failures => spec.retries.wait_after(failures, &salt(&spec.name, id)),
             };
-            let longest = longest.max(returning::backoff(run)).max(Duration::from_secs(1));
+            // A new scheduler does not know yet whether any worker shares the fate of its commands.
+            let backoff = match returning::is_command_lost_in_crash(spec, run, &run.detail) {
+                true => returning::crash_backoff(run),
+                false => returning::backoff(run),
+            };
+            let longest = longest.max(backoff).max(Duration::from_secs(1));
             let longest = longest.max(spec.check_interval().unwrap_or_default());
             if self.hold_for_other_schedules(id, spec) {
                 return;

@@ -4,7 +4,7 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
-use documents::schedule::ConcurrencyPolicy;
+use documents::schedule::{Action, ConcurrencyPolicy, JobSpec};
 use jiff::Timestamp;
 
 use super::model::Model;
@@ -15,6 +15,13 @@ use crate::tasks::TaskChange;
 /// The status message of a run whose worker was declared lost. This stored text identifies the
 /// attempts to reinstate if the worker returns.
 const SILENT: &str = "its node was silent for too long";
+/// The status message of a run whose worker has restarted while the scheduler waited for it.
+pub(super) const RESTARTED: &str = "its node restarted during the run";
+/// The same, if the scheduler has changed, too.
+pub(super) const ENDED: &str = "its node ended during the run";
+/// The first and the longest backoff of a command that may have ended its node.
+const FIRST_CRASH_BACKOFF: Duration = Duration::from_secs(60);
+const MAX_CRASH_BACKOFF: Duration = Duration::from_secs(3_600);
 /// Number of times a run is retried without backoff after losing its worker.
 const IMMEDIATE_REPEATS: u32 = 2;
 /// Maximum exponent of the backoff before retrying a run whose worker was lost. The backoff doubles
@@ -67,6 +74,20 @@ pub(super) fn backoff(run: &Run) -> Duration {
     exponent.map_or(Duration::ZERO, |exponent| {
         Duration::from_secs(1 << exponent.min(MAX_BACKOFF_EXPONENT))
     })
+}
+
+/// Whether an attempt of `run` that has ended with `detail` was a command whose worker has crashed.
+pub(super) fn is_command_lost_in_crash(spec: &JobSpec, run: &Run, detail: &str) -> bool {
+    matches!(spec.action, Action::Command(_))
+        && !run.workers.is_empty()
+        && [SILENT, RESTARTED, ENDED].contains(&detail)
+}
+
+/// Like [`backoff`], for a command that may have taken the memory of its node. The node needs time to
+/// load its keys, and to serve.
+pub(super) fn crash_backoff(run: &Run) -> Duration {
+    let factor = 2_u32.saturating_pow(lost_attempts(run).saturating_sub(1));
+    FIRST_CRASH_BACKOFF.saturating_mul(factor).min(MAX_CRASH_BACKOFF)
 }
 
 /// Whether resuming this run would violate its job's concurrency policy, because another run of

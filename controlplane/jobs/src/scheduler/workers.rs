@@ -9,6 +9,7 @@ use documents::schedule::spec::{Action, JobSpec, Strategy};
 use serde::{Deserialize, Serialize};
 
 use super::fan_out::mentions_inputs;
+use super::returning::is_command_lost_in_crash;
 use crate::shares;
 use crate::state::{Run, RunId, WorkerId};
 pub(super) use documents::job_index::kind;
@@ -48,6 +49,9 @@ pub struct Offer {
     /// The paths at or below which containers may mount volumes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<String>,
+    /// Whether a command that runs out of memory can take the worker's node with it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shares_fate: bool,
 }
 
 /// The properties and the capacity that an attempt requires of its worker.
@@ -89,6 +93,8 @@ pub(super) struct RunRequirements {
     /// Workers of earlier attempts, the latest last. Other workers are preferred, since the fault
     /// may be the node's.
     pub(super) avoided: Vec<WorkerId>,
+    /// The worker that has crashed during the run's latest command.
+    pub(super) crashed: Option<WorkerId>,
     /// The run's job, if that has had its share of the spare slots. Its runs then wait in a queue of
     /// their own, so that other jobs can pass them.
     pub(super) over_share: Option<JobName>,
@@ -187,7 +193,9 @@ impl RunRequirements {
             avoided.push(*worker);
         }
         let demand = Demand { needs_tasks: run.task.is_some(), ..Demand::of(spec) };
-        Self { demand, target, strategy: spec.placement.strategy, avoided, over_share: None }
+        let crashed = is_command_lost_in_crash(spec, run, &run.detail).then(|| run.worker());
+        let strategy = spec.placement.strategy;
+        Self { demand, target, strategy, avoided, crashed, over_share: None }
     }
 }
 

@@ -11,6 +11,7 @@
 
 pub(crate) mod backup;
 mod ids;
+pub(crate) mod memory;
 mod outcomes;
 mod request;
 mod rows;

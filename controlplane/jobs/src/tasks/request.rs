@@ -1,7 +1,7 @@
 //! The tasks of an `enqueue` request: their checks, the limits of the table, and repeated IDs.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use documents::schedule::{
@@ -12,6 +12,7 @@ use serde::de::{IgnoredAny, SeqAccess, Visitor};
 use serde::{Deserialize, Serialize};
 
 use super::ids::id_key;
+use super::memory::{RECORD_BYTES, TASK_MEMORY};
 use super::rows::{Row, Rows};
 use super::table::{JobTasks, Tasks};
 use super::task::{Fields, Millis, Stage, Task, millis, millis_not_before, pack_pairs};
@@ -127,6 +128,8 @@ pub enum TaskError {
     JobFull { job: JobName, used: Usage, max: Usage },
     #[error("all jobs together may have {} tasks with {} MiB, and have {used}", max.tasks, max.bytes >> 20)]
     TableFull { used: Usage, max: Usage },
+    #[error("the scheduler's node has no memory left; `corelane status --budgets` shows its use")]
+    OutOfMemory,
     #[error("run {} was a task that is deleted, with its body; enqueue it again", .0.0)]
     Deleted(RunId),
     #[error("{job} has no task '{}'", name.escape_debug())]
@@ -144,7 +147,7 @@ impl TaskError {
             Self::NotFound { .. } => 404,
             Self::TooManyInRequest | Self::Invalid(_, InvalidTask::BodyTooLarge) => 413,
             Self::Invalid(..) => 400,
-            Self::JobFull { .. } | Self::TableFull { .. } => 429,
+            Self::JobFull { .. } | Self::TableFull { .. } | Self::OutOfMemory => 429,
         }
     }
 }
@@ -162,14 +165,8 @@ impl Usage {
 
     /// The limit of all jobs together in this process, for jobs that set no limit of their own.
     pub(crate) fn default_max() -> Self {
-        static MAX: LazyLock<Usage> = LazyLock::new(|| Usage::within(crate::memory_limit()));
-        *MAX
-    }
-
-    /// Gives tasks an eighth of a container's memory: half for their data, half for their records.
-    fn within(container: Option<u64>) -> Self {
-        const RECORD_BYTES: usize = 128;
-        let half_share = (container.unwrap_or(u64::MAX) / 16) as usize;
+        // Half of the share is for the data of tasks, and half for their records.
+        let half_share = (TASK_MEMORY.share() / 2) as usize;
 
         Self {
             tasks: Self::MAX.tasks.min(half_share / RECORD_BYTES),
@@ -209,6 +206,11 @@ impl Usage {
         };
 
         fits(|it| it.tasks) && fits(|it| it.bytes)
+    }
+
+    /// The approximate memory of the tasks, with their records.
+    pub(crate) fn memory(self) -> usize {
+        self.bytes + self.tasks * RECORD_BYTES
     }
 
     /// Whether three quarters of a limit are used.
@@ -336,12 +338,26 @@ impl Admission {
         }
         let (used, max) =
             (table.of(job).map(JobTasks::usage).unwrap_or_default(), Usage::max_of(spec));
+        let count_refusal = || {
+            let largest = table.jobs().max_by_key(|(_, tasks)| tasks.usage().memory());
+            TASK_MEMORY.count_refusal(largest.map(|(name, _)| name));
+        };
+
         match () {
             () if rows.is_empty() => Ok(Self { runs, rows: None }),
+            () if TASK_MEMORY.is_exhausted() => {
+                count_refusal();
+                Err(TaskError::OutOfMemory)
+            }
             () if !used.has_room(added, max) => {
+                // A job's own limit is no shortage of the node.
+                if spec.active.max_tasks.or(spec.active.max_task_bytes).is_none() {
+                    TASK_MEMORY.count_refusal(Some(job));
+                }
                 Err(TaskError::JobFull { job: job.clone(), used, max })
             }
             () if !table.usage().admits(used, added, Usage::table_max_for(spec)) => {
+                count_refusal();
                 Err(TaskError::TableFull { used: table.usage(), max: Usage::table_max_for(spec) })
             }
             () => Ok(Self { runs, rows: Rows::encode(job, &mut rows.into_iter(), usize::MAX) }),
@@ -369,12 +385,5 @@ mod tests {
         });
 
         assert_eq!(held, [1_024, 204, 41, 8]);
-    }
-
-    #[test]
-    fn the_limit_of_all_tasks_shrinks_only_in_a_small_container() {
-        assert_eq!(Usage::within(None), Usage::MAX);
-        assert_eq!(Usage::within(Some(2 << 30)), Usage::MAX);
-        assert_eq!(Usage::within(Some(256 << 20)), Usage { tasks: 131_072, bytes: 16 << 20 });
     }
 }

@@ -13,7 +13,7 @@ use super::output::{Output, OutputFile};
 use super::step_outputs::{OutputsFile, StepOutputs};
 use super::volumes::create_workspace_volumes;
 use super::workspaces::Workspace;
-use super::{Context, output_path, request, shortage};
+use super::{Context, descriptor_share, output_path, request, shortage};
 use crate::protocol::{Assignment, AttemptResult};
 use crate::state::Ending;
 
@@ -27,6 +27,12 @@ pub(super) async fn run(
 ) -> AttemptResult {
     let (token, masker) = (assignment.token, Masker::new(assignment.secrets.masked()));
     let path = output_path(&context.directory, assignment.run, assignment.attempt);
+    let _descriptors = tokio::select! {
+        biased;
+        _ = &mut stopped => return AttemptResult::new(token, Ending::Cancelled, ""),
+        held = descriptor_share::take(&assignment) => held,
+    };
+
     let (file, workspace) = loop {
         let file_path = path.clone();
         let open_workspace = workspace_opener(&assignment, &context);
@@ -74,6 +80,8 @@ pub(super) async fn run(
     };
     result.detail = masker.mask(&result.detail);
     (result.output_tail, result.tail_offset) = output.finish();
+    let written = result.tail_offset.unwrap_or(0) + result.output_tail.len() as u64;
+    context.space.count_writer(&assignment.job, written.min(context.output_limit));
     context.disk.flush().await;
     result
 }

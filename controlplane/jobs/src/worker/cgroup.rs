@@ -124,11 +124,36 @@ pub(super) fn remove_left_over(mark: &str) {
 /// The lowest memory limit among the control groups of this process, as in a container.
 #[must_use]
 pub fn memory_limit() -> Option<u64> {
-    let read = |file: &str| fs::read_to_string(file).unwrap_or_default();
     lowest_memory_limit(&read("/proc/self/cgroup"), &read("/proc/self/mounts"))
 }
 
+/// The directory of the control group that has the [`memory_limit`], if that is below the memory of
+/// the machine.
+#[must_use]
+pub fn memory_group() -> Option<PathBuf> {
+    let limits = memory_limits(&read("/proc/self/cgroup"), &read("/proc/self/mounts"));
+
+    // Of equal limits, the outer group reaches its own first.
+    let (limit, file) = limits.into_iter().rev().min_by_key(|(limit, _)| *limit)?;
+    file.parent().filter(|_| limit < host_info::total_memory()).map(Path::to_owned)
+}
+
+/// Whether the kernel kills all processes of this one's control group together.
+pub(super) fn is_killed_as_group() -> bool {
+    let groups = unified_parents(&read("/proc/self/cgroup"), &read("/proc/self/mounts"));
+    groups.iter().any(|group| read(group.join("memory.oom.group")).trim() == "1")
+}
+
+fn read(file: impl AsRef<Path>) -> String {
+    fs::read_to_string(file).unwrap_or_default()
+}
+
 fn lowest_memory_limit(own: &str, mounts: &str) -> Option<u64> {
+    memory_limits(own, mounts).into_iter().map(|(limit, _)| limit).min()
+}
+
+/// Each memory limit of a process with its file, the innermost first.
+fn memory_limits(own: &str, mounts: &str) -> Vec<(u64, PathBuf)> {
     let unified = unified_parents(own, mounts).into_iter().map(|group| group.join("memory.max"));
     let separate = separate_parent("memory", own, mounts).unwrap_or_default();
     let separate = separate
@@ -137,8 +162,8 @@ fn lowest_memory_limit(own: &str, mounts: &str) -> Option<u64> {
         .map(|group| group.join("memory.limit_in_bytes"));
     unified
         .chain(separate)
-        .filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok())
-        .min()
+        .filter_map(|file| Some((read(&file).trim().parse().ok()?, file)))
+        .collect()
 }
 
 /// The name of an attempt's cgroups. `tree` is the ID that marks the attempt's processes.

@@ -243,9 +243,19 @@ impl CommandAttempt<'_> {
         let group = Pid::from_child(&child);
         supervision.registration.announce(Some(group));
         let mut kill = KillOnAbort(Some(group));
-        let result = attend(&mut child, pipe, self.assignment, self.context, supervision).await;
+        // A container is no descendant, and has a cgroup of its own.
+        let is_on_host = self.spec.image.is_none();
+        let watch = || self.context.commands.add(group, &self.assignment.job, self.tree());
+        let watched = is_on_host.then(watch).flatten();
+
+        let (ending, mut detail) =
+            attend(&mut child, pipe, self.assignment, self.context, supervision).await;
         kill.0 = None;
-        Ok(result)
+
+        if ending == Ending::Failed && watched.is_some_and(|it| it.is_killed()) {
+            detail += ", since its node had no memory left";
+        }
+        Ok((ending, detail))
     }
 
     /// The command's environment variables: those from Secrets, overridden by the job's `env`,

@@ -9,6 +9,7 @@ mod cgroup;
 mod command;
 mod container;
 mod container_shell;
+pub(crate) mod descriptor_share;
 mod disk;
 mod launcher;
 mod lease;
@@ -22,6 +23,7 @@ mod process_tree;
 mod reaper;
 mod request;
 mod session;
+mod shared_fate;
 mod shortage;
 mod step_outputs;
 mod thread;
@@ -46,18 +48,20 @@ pub(super) use self::output::{PART as OUTPUT_PART, left_out, note_place, read as
 pub(super) use self::output_space::OutputSpace;
 pub(super) use self::reaper::Reaper;
 pub(super) use self::session::Transport;
+pub(super) use self::shared_fate::CommandWatch;
 pub(super) use self::step_outputs::{INPUTS_VARIABLE, are_valid as are_valid_outputs};
 pub(super) use self::thread::WorkerThread;
 pub(super) use self::workspaces::Workspaces;
 use super::protocol::{Assignment, AttemptResult, Order, OutputChunk, Poll, ProtocolError};
 use super::state::{Ending, FencingToken, KEPT_CHECKS, RunId};
 pub use account::refused_user;
-pub use cgroup::memory_limit;
+pub use cgroup::{memory_group, memory_limit};
 pub use container::find_container_engine;
 pub use launcher::{LAUNCH, Preparation, become_command};
 pub use net::http_client::Trusted;
 pub use own_listeners::OwnListeners;
 pub use reaper::{REAP, reap};
+pub use shared_fate::SharedFate;
 
 /// The settings and resources that all attempts of a worker share.
 pub(super) struct Context {
@@ -73,6 +77,7 @@ pub(super) struct Context {
     /// that the node's routes apply, unless it sets `direct: true`.
     pub(super) own_listeners: Arc<Mutex<OwnListeners>>,
     pub(super) reaper: Reaper,
+    pub(super) commands: Arc<CommandWatch>,
     /// The path of the Podman or Docker executable.
     pub(super) engine: Option<PathBuf>,
     /// The paths at or below which containers may mount volumes.
@@ -99,6 +104,7 @@ impl Context {
             identity: String::new(),
             own_listeners: Arc::default(),
             reaper: Default::default(),
+            commands: Arc::default(),
             engine: None,
             allowed_volumes: Vec::new(),
             workspaces: Default::default(),

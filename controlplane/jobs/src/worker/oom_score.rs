@@ -27,13 +27,18 @@ pub(super) fn raise_own() {
 
 /// Raises the score of a child that has not been reaped, and of its descendants.
 pub(super) fn raise_tree(root: Pid) {
+    // The parent comes first, so that the children which the list lacks inherit the score.
+    visit_tree(root, raise);
+}
+
+/// Calls `visit` with the ID of a process, and then with those of its descendants.
+pub(super) fn visit_tree(root: Pid, mut visit: impl FnMut(&str)) {
     let mut pending = vec![root.as_raw_pid().to_string()];
 
     for _ in 0..MAX_PROCESSES {
         let Some(process) = pending.pop() else { return };
 
-        // The parent comes first, so that the children which the list lacks inherit the score.
-        raise(&process);
+        visit(&process);
         pending.extend(children(&process));
     }
 }

@@ -63,6 +63,7 @@ impl OutputFile {
 
         let mut options = OpenOptions::new();
         let file = options.write(true).create(true).truncate(true).mode(0o600).open(path)?;
+        let file = host_info::descriptors::outside_reserve(file)?;
         let path = path.to_owned();
         Ok(Self { file, path, space, written: 0, is_full: false, excess: Excess::default() })
     }
@@ -95,7 +96,7 @@ impl OutputFile {
             self.is_full = true;
         }
         if self.is_full {
-            self.space.count_truncation();
+            self.space.count_loss();
         }
 
         self.store(&end);

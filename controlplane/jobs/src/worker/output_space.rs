@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use documents::schedule::JobName;
 use host_info::disk_reserve::{DiskReserve, HEADROOM_BYTES, Volume};
 
 use super::parse_output_name;
@@ -31,7 +32,9 @@ pub(crate) struct OutputSpace {
     last_warning: Mutex<Option<Instant>>,
     /// The size of `files`, for readers that must not wait for the disk.
     bytes: AtomicU64,
-    truncated_outputs: AtomicU64,
+    lost_outputs: AtomicU64,
+    /// The job that has written most of the recent output, and its lead over all others in bytes.
+    main_writer: Mutex<Option<(JobName, u64)>>,
 }
 
 /// The output files of the attempts that have ended.
@@ -110,13 +113,30 @@ impl OutputSpace {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// The number of attempts whose output was truncated for lack of room. Does not block.
-    pub(crate) fn truncated_outputs(&self) -> u64 {
-        self.truncated_outputs.load(Ordering::Relaxed)
+    /// The number of outputs that were deleted or truncated for lack of room. Does not block.
+    pub(crate) fn lost_outputs(&self) -> u64 {
+        self.lost_outputs.load(Ordering::Relaxed)
     }
 
-    pub(super) fn count_truncation(&self) {
-        self.truncated_outputs.fetch_add(1, Ordering::Relaxed);
+    pub(super) fn count_loss(&self) {
+        self.lost_outputs.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Notes the size of an attempt's output, with Boyer and Moore's majority vote. Does not block.
+    pub(super) fn count_writer(&self, job: &JobName, bytes: u64) {
+        let mut writer = lock(&self.main_writer);
+
+        match &mut *writer {
+            // Output that is deleted by now must not keep a job in the lead.
+            Some((main, lead)) if main == job => *lead = (*lead).min(self.bytes()) + bytes,
+            Some((_, lead)) if *lead >= bytes => *lead -= bytes,
+            _ => *writer = Some((job.clone(), bytes)),
+        }
+    }
+
+    /// The job that has written most of the recent output. Does not block.
+    pub(crate) fn main_writer(&self) -> Option<JobName> {
+        lock(&self.main_writer).as_ref().map(|(job, _)| job.clone())
     }
 
     /// Notes that an attempt is about to write this file, which must not be deleted meanwhile.
@@ -156,6 +176,7 @@ impl OutputSpace {
             };
             freed += fs::metadata(&oldest).map_or(0, |metadata| metadata.len());
             self.delete(&oldest);
+            self.count_loss();
         }
         true
     }

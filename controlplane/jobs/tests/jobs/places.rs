@@ -66,6 +66,28 @@ fn spread_takes_the_emptiest_and_fit_the_fullest() {
 }
 
 #[test]
+fn a_command_that_ends_its_node_waits_and_reaches_no_second_one() {
+    let offer = Offer { shares_fate: true, ..offer(9) };
+    let lethal = JobSpec { delivery: Delivery::AtLeastOnce, ..job("lethal", 0, 0) };
+    let mut script = script(vec![lethal], &[offer.clone(), offer.clone()]);
+    assert_eq!(placed(&mut script, &["lethal"]), "1");
+    let node = |script: &Script| script.scheduler.run_list(None)[0].node;
+
+    for (attempt, wait) in [(2, 60), (3, 120)] {
+        script.scheduler.give_up(WorkerId(1), script.now);
+        script.after(wait - 1, "");
+        worker(&mut script, 1, offer.clone());
+        script.after(1, &format!("lethal#1:{attempt}"));
+        assert_eq!(node(&script), Some(1));
+    }
+
+    // A node that stays away must not hold the run back.
+    script.scheduler.give_up(WorkerId(1), script.now);
+    script.after(240, "lethal#1:4");
+    assert_eq!(node(&script), Some(2));
+}
+
+#[test]
 fn every_node_runs_once_on_each_open_worker() {
     let mut all = job("all", 0, 0);
     all.placement.every_node = true;

@@ -5,7 +5,7 @@ use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use host_info::{Resource, rlimit};
+use host_info::descriptors;
 use jobs::WorkerGateway;
 use net::runtime::start_runtime;
 use raft::peer::{Authority, LightAcceptor, LightHandler};
@@ -58,13 +58,13 @@ struct CachedAcceptor {
 /// Accepts worker and sidecar connections from the peer port, and starts the mesh's background
 /// tasks once the cluster uses the mesh.
 pub(in crate::cluster) fn start(runtime: &Handle, member: &Arc<Member>, workers: WorkerGateway) {
-    let descriptors = rlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    let max_connections = MAX_CONNECTIONS.min(descriptors::max_light_members());
     let server = Arc::new(LightServer {
         member: member.clone(),
         catalog: watch::Sender::default(),
         registrar: Registrar::default(),
         workers,
-        connections: Arc::new(Semaphore::new(MAX_CONNECTIONS.min(descriptors / 2) as usize)),
+        connections: Arc::new(Semaphore::new(max_connections as usize)),
         acceptor: Mutex::default(),
         runtime: OnceLock::new(),
     });
@@ -85,6 +85,7 @@ impl LightServer {
     /// Starts serving a worker or sidecar connection. At the connection limit the socket is closed,
     /// and the client tries another node.
     fn accept(self: &Arc<Self>, socket: std::net::TcpStream) {
+        let Ok(socket) = descriptors::outside_reserve(socket) else { return };
         let Ok(permit) = self.connections.clone().try_acquire_owned() else { return };
         let Some(runtime) = self.runtime() else { return };
         let server = self.clone();

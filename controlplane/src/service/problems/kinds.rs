@@ -44,6 +44,7 @@ macro_rules! kinds {
 kinds! {
     NO_QUORUM "no_quorum" Critical: "Start the stopped nodes, or repair the network between them. If most voters are gone for good, stop a survivor, and start a new cluster from it with `corelane cluster leave DIR --keep-configuration`.";
     NODE_DOWN "node_down" Critical: "Start the node. If it is gone for good, run `corelane cluster remove`.";
+    NODE_REMOVED "node_removed" Critical: "Stop the node. To use it again, run `corelane cluster leave DIR`, and let it join with a new token.";
     NODE_NOT_WORKING "node_not_working" Critical: "Check the node's disk, and that other nodes can connect to its peer port. Its log has the details.";
     TASK_FAILED "task_failed" Critical: "Free disk space, or repair the disk and restart the node. Its log has the details.";
     DISK_STALLED "disk_stalled" Critical: "Check the device of the data directory, and other programs that use it.";
@@ -65,6 +66,7 @@ kinds! {
     CLOCK_SKEW "clock_skew" Warning: "Synchronize the clocks of all nodes with NTP.";
     REPLICATION "replication" Warning: "Wait before you stop another node. If it lasts, start the missing node or read its log.";
     REPLICA_SLOW "replica_slow" Warning: "Check the node's disk, CPU and network. The warning ends when it has kept up for 5 to 60 s.";
+    REPLICA_TOO_SMALL "replica_too_small" Warning: "Raise maxmemory of the replica to that of its primary.";
     REMOTE_CLUSTER_DOWN "remote_cluster_down" Warning: "Start that cluster, or repair the network or the token. If it is gone for good, delete its RemoteCluster.";
     STANDBY "standby" Warning: "Correct the cause that is named. Until then the standby's copy gets older.";
     STANDBY_TOO_SMALL "standby_too_small" Warning: "Raise maxmemory of the standby to that of its source.";

@@ -16,7 +16,7 @@ use std::panic::resume_unwind;
 
 use raft::peer::HandshakeFault;
 
-use super::ControlPlane;
+use super::{ControlPlane, small_replicas};
 use crate::api::{Budget, InstanceStatus, NodeStatus, Problem, Status};
 use crate::cluster::health::{HostWarning, NodeHealth, health_with_host};
 use crate::cluster::{ByNode, Cluster, Edge};
@@ -53,6 +53,8 @@ struct Observations {
     handshake_faults: BTreeMap<String, HandshakeFault>,
     /// Whether the last change of the Keyspace has ended replication.
     is_cache_split: bool,
+    /// The name of this node, if it was removed from its cluster.
+    removed_node: Option<String>,
     /// The current time in Unix seconds.
     now: u64,
 }
@@ -89,6 +91,7 @@ impl ControlPlane {
             rejected_node: self.cluster.get().and_then(rejected),
             handshake_faults: self.cluster.get().map(Cluster::handshake_faults).unwrap_or_default(),
             is_cache_split: self.cluster.get().is_some_and(Cluster::is_cache_split),
+            removed_node: self.cluster.get().filter(|it| it.is_removed()).map(Cluster::own_name),
             status,
             health,
             edges,
@@ -107,6 +110,13 @@ impl ControlPlane {
 impl Observations {
     /// All problems, critical ones first. One that several nodes report is listed once.
     fn problems(&self) -> Vec<Problem> {
+        // All that such a node knows of the others is outdated.
+        if let Some(name) = &self.removed_node {
+            let cause = "was removed from its cluster, and still serves its last configuration";
+            let problem = kinds::NODE_REMOVED.problem(format!("Node {name}"), cause);
+            return vec![Problem { nodes: vec![name.clone()], ..problem }];
+        }
+
         let mut problems = self.cluster_problems();
         problems.extend(self.slow_replicas());
         problems.extend(self.lost_safety());
@@ -225,6 +235,10 @@ impl Observations {
         }
         if node.cache_pending {
             found.push((kinds::REPLICATION, "takes no part in the cache's replication yet".into()));
+        }
+        if let Some(memory) = small_replicas::shortage(node, &self.health) {
+            let cause = format!("could not take over with all keys: {memory}");
+            found.push((kinds::REPLICA_TOO_SMALL, cause));
         }
         found.extend(node.cache.iter().flat_map(cache_faults));
         found.into_iter().map(|(kind, cause)| kind.problem(subject, cause)).collect()

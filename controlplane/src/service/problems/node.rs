@@ -29,8 +29,15 @@ pub(super) fn is_failing(errors: f64, requests: f64) -> bool {
 pub(super) fn problems(subject: &str, health: &NodeHealth, now: u64) -> Vec<Problem> {
     let mut problems = resource_problems(subject, &health.resources);
     problems.extend(health.disk_stall.map(|stall| stall_problem(subject, stall)));
-    problems.extend(error_problems(subject, &health.recent));
-    problems.extend(super::budgets::problems(subject, &health.budgets));
+    problems.extend(error_problems(subject, &health.recent, health.keys_lack_memory));
+    problems.extend(super::budgets::problems(subject, health));
+    problems.extend(health.crowded_memory.map(|usage| {
+        let percent = usage.used_bytes.saturating_mul(100) / usage.limit_bytes.max(1);
+        let cause = format!(
+            "its machine or cgroup uses {percent} % of its memory, most of it for other programs"
+        );
+        kinds::MEMORY_HIGH.problem(subject, cause)
+    }));
     problems.extend(health.unhealthy_backends.iter().map(backend_problem));
     problems.extend(health.certificates.iter().filter_map(|(name, expiry)| {
         let (kind, cause) = certificate_fault(*expiry, now)?;
@@ -135,7 +142,7 @@ fn stall_problem(subject: &str, stall: DiskStall) -> Problem {
     kinds::DISK_STALLED.problem(subject, cause)
 }
 
-fn error_problems(subject: &str, recent: &RecentErrors) -> Vec<Problem> {
+fn error_problems(subject: &str, recent: &RecentErrors, keys_lack_memory: bool) -> Vec<Problem> {
     let within = format!("in the last {} s", recent.seconds);
     let failing = |subject: String, (errors, requests): (u64, u64)| {
         is_failing(errors as f64, requests as f64).then(|| {
@@ -153,8 +160,9 @@ fn error_problems(subject: &str, recent: &RecentErrors) -> Vec<Problem> {
     }
     if recent.out_of_memory > 0 {
         let writes = recent.out_of_memory;
+        let limit = if keys_lack_memory { "the end of the node's memory" } else { "maxmemory" };
         let cause =
-            format!("the cache has reached maxmemory: {writes} writes got an OOM error {within}");
+            format!("the cache has reached {limit}: {writes} writes got an OOM error {within}");
         problems.push(kinds::CACHE_FULL.problem(subject, cause));
     }
     if is_failing(recent.auth_unavailable as f64, recent.http.1 as f64) {

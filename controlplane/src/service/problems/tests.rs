@@ -20,6 +20,28 @@ fn problems(nodes: &[(Value, Value)]) -> Vec<String> {
 }
 
 #[test]
+fn a_replica_with_a_lower_limit_than_its_keys_need_is_reported() {
+    let node = |role: &str, limit: u64| {
+        let cache = json!({
+            "role": role, "epoch": 1, "primary": 1, "inSync": true, "copies": 3, "lag": 0,
+            "usedBytes": 0, "limitBytes": 0,
+        });
+
+        let usage = json!({"usedBytes": 400, "limitBytes": limit});
+        (json!({"cache": cache}), json!({"resources": {"cache": usage, "cacheEvicts": true}}))
+    };
+    let too_small = |nodes: &[(Value, Value)]| {
+        let mut found = problems(nodes);
+        found.retain(|problem| problem.starts_with("replica_too_small"));
+        found
+    };
+
+    let unequal = [node("primary", 500), node("replica", 100), node("replica", 400)];
+    assert_eq!(too_small(&unequal), ["replica_too_small Node 2 [2]"]);
+    assert!(too_small(&[node("primary", 100), node("replica", 100)]).is_empty());
+}
+
+#[test]
 fn reports_become_problems_at_their_thresholds() {
     let usage = |used: u64, limit: u64| json!({"usedBytes": used, "limitBytes": limit});
     for (health, expected) in [

@@ -8,6 +8,7 @@
 use std::os::fd::BorrowedFd;
 
 use base::time::Nanos;
+use host_info::descriptors::{self, Supply};
 use rustix::io::Errno;
 use rustix::net::{SocketFlags, accept_with};
 
@@ -31,7 +32,15 @@ pub(super) fn accept_waiting(
     let waiting = send_queue::accept_backlog(listener).unwrap_or(ACCEPTS_PER_TURN);
     for _ in 0..waiting.min(ACCEPTS_PER_TURN) {
         match accept_with(listener, flags | SocketFlags::CLOEXEC) {
-            Ok(fd) => events.push(Event::Accepted(id, fd.into())),
+            Ok(fd) => {
+                let is_ample = descriptors::supply(&fd) == Supply::Ample;
+                events.push(Event::Accepted(id, fd.into()));
+
+                // A burst would take the last descriptors before any of its clients is refused.
+                if !is_ample {
+                    break;
+                }
+            }
             // During an upgrade, another process accepts from the same socket.
             Err(Errno::AGAIN) => break,
             Err(Errno::INTR | Errno::CONNABORTED) => {}

@@ -11,16 +11,13 @@ use std::ptr::null_mut;
 use std::rc::Rc;
 
 use base::time::Nanos;
-use host_info::{Resource, rlimit};
+use host_info::descriptors;
 use rustix::io::Errno;
 
 use super::{SEND_CHUNK_BYTES, Wait, clock};
 
 const PIPE_BYTES: usize = SEND_CHUNK_BYTES;
 const MAX_PIPES: u64 = 64;
-/// A shard may open one splice pipe per this many file descriptors of the process limit, so that
-/// pipes do not use up the descriptors needed for connections.
-const DESCRIPTORS_PER_PIPE: u64 = 512;
 const SWEEP_INTERVAL: Nanos = Nanos::SECOND;
 
 #[derive(Debug)]
@@ -37,6 +34,7 @@ impl Pipe {
     /// reached `fs.pipe-user-pages-soft`.
     fn open() -> Option<Self> {
         let (reader, writer) = std::io::pipe().ok()?;
+        let writer = descriptors::outside_reserve(writer).ok()?;
         // SAFETY: the descriptor is open, and this command takes an integer.
         let size = unsafe {
             libc::fcntl(writer.as_raw_fd(), libc::F_SETPIPE_SZ, PIPE_BYTES as libc::c_int)
@@ -105,8 +103,7 @@ pub(super) struct PipePool {
 
 impl Default for PipePool {
     fn default() -> Self {
-        let descriptors = rlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-        let max_pipes = (descriptors / DESCRIPTORS_PER_PIPE).min(MAX_PIPES) as usize;
+        let max_pipes = descriptors::max_pipes().min(MAX_PIPES) as usize;
         Self { pipes: Vec::new(), max_pipes, retry_at: Nanos(0), sweep_at: Nanos(0) }
     }
 }

@@ -9,6 +9,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
 
+use host_info::descriptors::{self, Supply};
 use rustix::net::{RecvFlags, SendFlags, recv, send, sockopt};
 
 use super::sim::SimSocket;
@@ -29,6 +30,15 @@ impl Socket {
         match self {
             Self::Kernel(fd) => net::keep_alive(fd.as_fd(), seconds),
             Self::Simulated(_) => {} // the simulated network loses no peer in silence
+        }
+    }
+
+    /// How many descriptors the process had left when it accepted this socket.
+    #[inline]
+    pub fn descriptor_supply(&self) -> Supply {
+        match self {
+            Self::Kernel(fd) => descriptors::supply(fd),
+            Self::Simulated(_) => Supply::Ample,
         }
     }
 

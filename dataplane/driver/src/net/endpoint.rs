@@ -50,5 +50,6 @@ impl fmt::Display for EndpointAddress {
 pub(crate) fn unix_socket(is_blocking: bool) -> io::Result<OwnedFd> {
     let mut flags = SocketFlags::CLOEXEC;
     flags.set(SocketFlags::NONBLOCK, !is_blocking);
-    Ok(socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?)
+    let fd = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
+    Ok(host_info::descriptors::outside_reserve(fd)?)
 }

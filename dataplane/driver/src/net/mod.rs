@@ -11,6 +11,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
+use host_info::descriptors::outside_reserve;
 use rustix::net::sockopt;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, listen, socket_with};
 use rustix::process::{Resource, Rlimit, setrlimit};
@@ -111,7 +112,7 @@ fn nodelay_socket(to: SocketAddr, waits: bool) -> io::Result<OwnedFd> {
     let family = if to.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let mut flags = SocketFlags::CLOEXEC;
     flags.set(SocketFlags::NONBLOCK, !waits);
-    let fd = socket_with(family, SocketType::STREAM, flags, None)?;
+    let fd = outside_reserve(socket_with(family, SocketType::STREAM, flags, None)?)?;
     sockopt::set_tcp_nodelay(&fd, true)?;
     Ok(fd)
 }

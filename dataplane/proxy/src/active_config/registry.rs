@@ -29,6 +29,7 @@ use crate::auth::RuleAuth;
 use crate::backend::endpoint_failure::LastFailure;
 use crate::backend::members::{ActiveInputs, Members};
 use crate::backend::reuse::IdleTime;
+use crate::backend::scarcity::OpenRequests;
 use crate::backend::share::IdleCount;
 use crate::backend::target::AddressText;
 use crate::filter::{FilterPlan, PlanInputs};
@@ -147,7 +148,7 @@ impl EndpointRegistry {
     ) -> (u32, Arc<EndpointState>) {
         let (count, shards, free) =
             (self.known.len() + self.free.len(), self.shards, &mut self.free);
-        let shards = if variant.tls.is_some() { 0 } else { shards };
+        let sharing_shards = if variant.tls.is_some() { 0 } else { shards };
         let is_warm = self.is_warm;
         let known = self.known.entry((address, variant.clone())).or_insert_with(|| {
             let health =
@@ -155,7 +156,7 @@ impl EndpointRegistry {
             if is_warm {
                 health.begins(clock::monotonic());
             }
-            let idle = (0..shards).map(|_| IdleCount::default()).collect();
+            let idle = (0..sharing_shards).map(|_| IdleCount::default()).collect();
             KnownEndpoint {
                 slot: free.pop().unwrap_or(count as u32),
                 shared: Arc::new(EndpointState {
@@ -164,6 +165,7 @@ impl EndpointRegistry {
                     failed_check: LastFailure::default(),
                     idle,
                     idle_time: IdleTime::default(),
+                    open_requests: OpenRequests::new(shards),
                 }),
             }
         });

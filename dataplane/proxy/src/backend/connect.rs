@@ -3,6 +3,7 @@
 use base::time::Nanos;
 use driver::tls::UpstreamTls;
 use driver::{ConnKey, Driver, Owner};
+use host_info::descriptors;
 
 use super::dial::dial;
 use super::target::Target;
@@ -68,6 +69,10 @@ impl HttpProxy {
         target: &Target,
         mut preface: Vec<u8>,
     ) -> Result<(ConnKey, Output), ProxyError> {
+        if descriptors::is_scarce() {
+            self.share_last_descriptors(cx, target)?;
+        }
+
         let security = |tls: &UpstreamTls, to| {
             Some(tls.for_http(to, target.is_http2, std::mem::take(&mut preface)))
         };
@@ -80,10 +85,26 @@ impl HttpProxy {
         self.stats.upstreams.set(self.stats.upstreams.get() + 1);
         if let Some(endpoint) = self.served.get().find(target) {
             self.backends.pool.hold(target.slot, &endpoint.shared, Some(cx.shard));
+            self.backends.pool.publish_requests(target.slot);
         }
         let mut out = Output::default();
         out.bytes = preface;
         Ok((key, out))
+    }
+
+    /// Closes idle connections, and refuses a Service that holds too much if that does not help.
+    #[cold]
+    fn share_last_descriptors<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        target: &Target,
+    ) -> Result<(), ProxyError> {
+        self.make_room(cx);
+
+        let total = self.admission.descriptors;
+        let is_blamed =
+            self.backends.scarcity.blames(self.served.get(), target, total, self.now.mono);
+        if is_blamed && descriptors::is_scarce() { Err(ProxyError::NoDescriptor) } else { Ok(()) }
     }
 
     /// Fails over to another endpoint after a connect error, which is safe for any request because

@@ -14,6 +14,7 @@ pub(super) mod members;
 pub(super) mod private_pool;
 pub(super) mod probe;
 pub(super) mod reuse;
+pub(super) mod scarcity;
 pub(super) mod selection;
 pub(super) mod share;
 pub(super) mod target;

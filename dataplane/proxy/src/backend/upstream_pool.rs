@@ -23,6 +23,8 @@ struct Entry {
     /// The idle connections, each with the time at which it became idle.
     idle: Vec<(ConnKey, Nanos)>,
     in_flight: u32,
+    /// The part of `in_flight` that other shards see.
+    published: u32,
     /// Moving average of the response time, for peak EWMA balancing.
     time: ResponseTimeEstimate,
     errors: ErrorStreak,
@@ -36,6 +38,14 @@ impl Entry {
     #[inline]
     fn is_usable(&self, since: Nanos, now: Nanos) -> bool {
         self.held.as_ref().is_none_or(|(shared, _)| shared.idle_time.allows(now.since(since)))
+    }
+
+    #[cold]
+    fn publish_requests(&mut self, requests: u32) {
+        self.published = requests;
+        if let Some((shared, Some(me))) = &self.held {
+            shared.open_requests.set(*me, requests);
+        }
     }
 
     #[inline]
@@ -104,6 +114,15 @@ impl UpstreamPool {
         let entry = self.entry(slot);
         debug_assert!(entry.in_flight > 0, "end without begin");
         entry.in_flight = entry.in_flight.saturating_sub(1);
+        if entry.published > entry.in_flight {
+            entry.publish_requests(entry.in_flight);
+        }
+    }
+
+    /// Shows the other shards how many requests are in flight at an endpoint.
+    pub(crate) fn publish_requests(&mut self, slot: u32) {
+        let entry = self.entry(slot);
+        entry.publish_requests(entry.in_flight);
     }
 
     /// Takes the most recently used idle connection to an endpoint, unless the endpoint is about to
@@ -222,6 +241,7 @@ mod tests {
             failed_check: Default::default(),
             idle,
             idle_time: Default::default(),
+            open_requests: Default::default(),
         });
         let (mut http, mut tcp) = (UpstreamPool::default(), UpstreamPool::default());
         http.hold(0, &shared, Some(ShardId(1)));

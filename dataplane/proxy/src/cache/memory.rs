@@ -4,12 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 
-use host_info::{Resource, rlimit};
+use host_info::descriptors;
 
 /// Maximum number of memory files. Each has a mapping, which counts against `vm.max_map_count`.
 const MAX_FILES: u64 = 8_192;
-/// The cache may have one memory file for this many descriptors of the process limit.
-const DESCRIPTORS_PER_FILE: u64 = 64;
 
 /// The memory limit of the response cache, and its use by all shards.
 #[derive(Debug, Default)]
@@ -58,8 +56,7 @@ pub(super) struct FilePermit(Arc<Memory>);
 impl Memory {
     /// Counts another memory file, unless the cache has its share of the file descriptors.
     pub(super) fn permit_file(self: &Arc<Self>) -> Option<FilePermit> {
-        let descriptors = rlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-        let max = (descriptors / DESCRIPTORS_PER_FILE).min(MAX_FILES);
+        let max = descriptors::max_cache_files().min(MAX_FILES);
         self.files
             .fetch_update(Relaxed, Relaxed, |files| (files < max).then_some(files + 1))
             .ok()?;

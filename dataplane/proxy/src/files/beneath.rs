@@ -23,7 +23,9 @@ pub(super) fn open(root: BorrowedFd<'_>, path: &[u8], flags: OFlags) -> Result<O
         result => result,
     };
     let mut attempts = std::iter::repeat_with(attempt).take(MAX_ATTEMPTS);
-    attempts.find(|result| !matches!(result, Err(Errno::AGAIN))).unwrap_or(Err(Errno::AGAIN))
+    let opened = attempts.find(|result| !matches!(result, Err(Errno::AGAIN)));
+
+    opened.unwrap_or(Err(Errno::AGAIN)).and_then(host_info::descriptors::outside_reserve)
 }
 
 fn open_in_kernel(root: BorrowedFd<'_>, path: &[u8], flags: OFlags) -> Result<OwnedFd, Errno> {

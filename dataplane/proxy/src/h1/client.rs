@@ -89,6 +89,8 @@ pub(super) struct CloseState {
     /// truncated.
     pub(super) needs_reset: bool,
     pub(super) was_tunnel: bool,
+    /// Whether to close without waiting for the client's EOF.
+    pub(super) skips_linger: bool,
     /// Whether the client of an upgraded connection has reset it. Its earlier data is still
     /// forwarded, and output for it is dropped.
     pub(super) is_reset: bool,
@@ -176,6 +178,15 @@ impl ClientConn {
             exchange.request.head.expects_continue && !exchange.response.has_continued;
         let stays_unread = unread > MAX_DISCARD_BYTES || awaits_continue && unread > 0;
         self.response.keep_alive &= !(must_close || stays_unread || self.is_last());
+    }
+
+    /// Closes the connection as soon as the current response is sent, if descriptors are scarce.
+    pub(crate) fn free_descriptor(&mut self) {
+        if host_info::descriptors::is_scarce() {
+            self.response.keep_alive = false;
+            // With input that is still unread, only a lingering close delivers the response.
+            self.close.skips_linger = self.body.is_done();
+        }
     }
 
     /// Leaves the rest of the request's body unread. The connection closes after the response, since

@@ -87,7 +87,7 @@ impl HttpProxy {
         if client.close.needs_reset {
             return self.reset_when_drained(cx, key);
         }
-        if client.input.has_ended {
+        if client.input.has_ended || client.close.skips_linger {
             return self.close_h1_client(cx, key, None);
         }
         if client.out.send.linger(cx.driver, key) {

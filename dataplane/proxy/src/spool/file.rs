@@ -78,7 +78,8 @@ impl SpoolFile {
         let file = match self.file.get() {
             Some(file) => file,
             None => {
-                let created = OpenFile::nameless(self.storage.create_file()?)?;
+                let file = host_info::descriptors::outside_reserve(self.storage.create_file()?);
+                let created = OpenFile::nameless(file.map_err(std::io::Error::from)?)?;
                 self.file.get_or_init(|| created)
             }
         };

@@ -175,7 +175,7 @@ impl TcpProxy {
 
         // Each relay takes two descriptors, and some are reserved for other uses.
         let room = self.descriptors - self.descriptors / 16;
-        let max = room.saturating_sub(clients.others(Owner::Tcp)) / 2;
+        let max = room.saturating_sub(clients.others(Owner::Tcp)).max(self.descriptors / 32) / 2;
         let client = clients.of(Owner::Tcp).admit(max.min(MAX_CLIENTS));
         if client.is_none() {
             self.stats.refused_clients.add(1);

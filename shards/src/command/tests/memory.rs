@@ -133,6 +133,37 @@ fn allowances_keep_the_node_within_its_limit() {
 }
 
 #[test]
+fn the_ceiling_refuses_writes_and_evicts_nothing() {
+    for maxmemory in [0, 16] {
+        let [mut client, _] = two_shards(maxmemory, EvictionPolicy::AllKeysLru);
+        client.shard.memory_ceiling = 2 << 20;
+        assert!(client.run_line("SETRANGE long 8000000 x").starts_with("-OOM"));
+
+        let value = "v".repeat(1_000);
+        let replies = (0..3_000).map(|n| client.run_line(&format!("SET k{n} {value}")));
+        assert!(replies.filter(|reply| reply.starts_with("-OOM")).count() > 900);
+        assert!(client.shard.memory_used().abs_diff(2 << 20) < 100_000);
+        assert_eq!(client.shard.stats.evicted_keys.get(), 0);
+
+        (0..500).for_each(|n| assert_eq!(client.run_line(&format!("DEL k{n}")), ":1"));
+        assert_eq!(client.run_line("SET again 1"), "+OK");
+    }
+}
+
+#[test]
+fn a_script_that_has_added_much_needs_room_for_all_of_it() {
+    let mut client = limited(0, EvictionPolicy::NoEviction);
+    let fill = "EVAL redis.call('set',ARGV[1],('x'):rep(1e6)) 0";
+    client.shard.memory_ceiling = client.shard.memory_used() as u64 + 2_600_000;
+
+    for key in ["a", "b"] {
+        assert!(!client.run_line(&format!("{fill} {key}")).starts_with('-'));
+    }
+    assert!(client.run_line(&format!("{fill} c")).starts_with("-OOM"));
+    assert!(!client.run_line("EVAL redis.call('set','small',1) 0").starts_with('-'));
+}
+
+#[test]
 fn parts_share_the_allowance_and_evict_once_it_has_ended() {
     let [mut client, _] = two_shards(16, EvictionPolicy::AllKeysLru);
     let budget = client.shard.budget.clone().unwrap();

@@ -29,17 +29,24 @@ impl Context<'_> {
         Ok(found.map(Value::bytes))
     }
 
-    /// Fails if padding a string to `len` bytes would by itself exceed `maxmemory`. Growth of up to
+    /// Fails if padding a string to `len` bytes would by itself exceed `maxmemory` or the node's memory. Growth of up to
     /// 1 MiB always passes, and is subject only to the usual `maxmemory` check, which scripts and
     /// transactions may bypass.
     pub(super) fn check_growth(&mut self, key: Key<'_>, len: usize) -> Done {
         const UNCHECKED_GROWTH_BYTES: usize = 1 << 20;
         let limit = self.shard.settings.maxmemory;
-        if limit == 0 || len as u64 <= limit {
+        let is_above_limit = limit > 0 && len as u64 > limit;
+        if len <= UNCHECKED_GROWTH_BYTES
+            || !is_above_limit && !self.shard.exceeds_free_memory(len as u64)
+        {
             return Ok(());
         }
+
         let found = self.shard.store.get(self.session.db, key, self.now, false)?;
-        if len > found.map_or(0, |value| value.bytes().len()) + UNCHECKED_GROWTH_BYTES {
+        let growth = len.saturating_sub(found.map_or(0, |value| value.bytes().len()));
+        if growth > UNCHECKED_GROWTH_BYTES
+            && (is_above_limit || self.shard.exceeds_free_memory(growth as u64))
+        {
             self.shard.stats.refused_out_of_memory.add(1);
             return Err(CommandError::OutOfMemory);
         }

@@ -1,0 +1,83 @@
+//! Decides whether a new client is refused because the node lacks descriptors or memory.
+
+#![forbid(unsafe_code)]
+
+use std::sync::Arc;
+
+use driver::Owner;
+use host_info::descriptors::Supply;
+
+use super::ShardHandle;
+
+/// The systems that accept clients.
+const SYSTEMS: [Owner; 3] = [Owner::Resp, Owner::Http, Owner::Tcp];
+
+/// The resource that the node lacks for a client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Shortage {
+    Descriptors,
+    Memory,
+}
+
+/// Why a client of `system` is refused, if it is. `supply` is that of its socket.
+#[inline]
+pub(super) fn check(node: &[Arc<ShardHandle>], system: Owner, supply: Supply) -> Option<Shortage> {
+    if supply != Supply::Ample && lacks_descriptor(node, system, supply) {
+        return Some(Shortage::Descriptors);
+    }
+
+    (system == Owner::Http && node[0].memory_pressure.refuses_http()).then_some(Shortage::Memory)
+}
+
+#[cold]
+fn lacks_descriptor(node: &[Arc<ShardHandle>], system: Owner, supply: Supply) -> bool {
+    match supply {
+        Supply::Ample => false,
+        // Only the request shows whether it is for the Service that holds the descriptors.
+        Supply::Scarce if system == Owner::Http => false,
+        Supply::Scarce | Supply::Last => {
+            let others = || SYSTEMS.into_iter().filter(|other| *other != system);
+            let own = connections(node, system);
+
+            others().any(|other| node[0].clients.of(other).is_in_use())
+                && others().all(|other| connections(node, other) <= own)
+        }
+        Supply::Reserved => true,
+    }
+}
+
+/// The connections of a system to its clients and its backends.
+fn connections(node: &[Arc<ShardHandle>], system: Owner) -> u64 {
+    let backends = node.iter().map(|shard| match system {
+        Owner::Http => shard.protocols.http.upstreams.get(),
+        Owner::Tcp => shard.protocols.tcp.upstreams.get(),
+        _ => 0,
+    });
+
+    node[0].clients.of(system).len() + backends.sum::<u64>()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_largest_system_is_refused_and_only_beside_another_one() {
+        let node: [Arc<ShardHandle>; 2] = Default::default();
+        let connect =
+            |system, count| (0..count).for_each(|_| _ = node[0].clients.of(system).admit(999));
+        let refused = |supply| SYSTEMS.map(|system| check(&node, system, supply).is_some());
+
+        connect(Owner::Resp, 100);
+        assert_eq!(refused(Supply::Last), [false; 3]);
+
+        connect(Owner::Http, 60);
+        assert_eq!(refused(Supply::Ample), [false; 3]);
+        assert_eq!(refused(Supply::Scarce), [true, false, false]);
+
+        node[1].protocols.http.upstreams.set(60);
+        assert_eq!(refused(Supply::Scarce), [false; 3]);
+        assert_eq!(refused(Supply::Last), [false, true, false]);
+        assert_eq!(refused(Supply::Reserved), [true; 3]);
+    }
+}

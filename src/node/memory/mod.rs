@@ -1,0 +1,206 @@
+//! The thread that watches the node's memory, and limits its consumers before the kernel would kill it.
+
+mod policy;
+
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use controlplane::stats::Usage;
+use dataplane::publish::Publisher;
+use dataplane::shard::ShardHandle;
+use driver::Waker;
+use host_info::memory::{MemoryGauge, MemoryReading};
+use jobs::{JobService, TASK_MEMORY};
+use shards::settings::Settings;
+
+use crate::node::startup::budgets::MemoryBudgets;
+use crate::node::startup::shard_threads::ShardThreads;
+use policy::{AMPLE_BYTES, Decision, Policy, Sample};
+
+const INTERVAL: Duration = Duration::from_millis(100);
+/// The interval while the use changes fast, compared with the room that is left.
+const SHORT_INTERVAL: Duration = Duration::from_millis(10);
+/// The interval while gigabytes are free.
+const LONG_INTERVAL: Duration = Duration::from_secs(1);
+/// The thousandths of the limit from which the memory counts as nearly used up.
+const HIGH_MARK: u64 = 800;
+/// The thousandths from which free heap is returned, so that it counts as room again.
+const TRIM_MARK: u64 = 940;
+/// The shortest pause between two trims, and the pause as a multiple of a trim's duration.
+const TRIM_PAUSE: Duration = Duration::from_secs(1);
+const PAUSE_PER_TRIM: u32 = 100;
+/// A little longer than `status` shows a refusal.
+const REPORT_TIME: Duration = Duration::from_secs(15);
+/// The most memory of one HTTP connection, besides its unsent bytes.
+const HTTP_CONNECTION_BYTES: u64 = 256 << 10;
+
+/// What the thread has found, for `status` and the metrics.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct MemoryReport {
+    /// The estimated memory of HTTP connections.
+    pub(crate) http_bytes: u64,
+    /// The memory of the cgroup or machine, if other programs have used nearly all of it.
+    pub(crate) crowded: Option<Usage>,
+    /// The resident memory of the process, without that of its program.
+    pub(crate) own_bytes: Option<u64>,
+    keys_limited_at: Option<Instant>,
+}
+
+impl MemoryReport {
+    /// Whether the node's memory, and not `maxmemory`, has recently been the limit of the keys.
+    pub(crate) fn are_keys_limited(&self) -> bool {
+        self.keys_limited_at.is_some_and(|at| at.elapsed() < REPORT_TIME)
+    }
+}
+
+/// The handle of the thread, which runs until the process ends.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct MemoryMonitor(Arc<Mutex<MemoryReport>>);
+
+impl MemoryMonitor {
+    /// Starts the thread, unless `--memory-limit` is 0 or the memory cannot be measured.
+    pub(crate) fn start(shards: &ShardThreads, jobs: Arc<JobService>) -> io::Result<Self> {
+        let monitor = Self::default();
+        let Some(gauge) = MemoryBudgets::of_process().gauge() else { return Ok(monitor) };
+
+        let watch = Watch {
+            gauge,
+            shards: shards.handles.clone(),
+            wakers: shards.wakers.clone(),
+            settings: shards.settings.clone(),
+            jobs,
+            monitor: monitor.clone(),
+            policy: Policy::default(),
+            decision: Decision::default(),
+            next_trim: Instant::now(),
+        };
+        std::thread::Builder::new().name("memory".into()).spawn(move || watch.run())?;
+        Ok(monitor)
+    }
+
+    pub(crate) fn report(&self) -> MemoryReport {
+        *self.lock()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, MemoryReport> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+struct Watch {
+    gauge: MemoryGauge,
+    shards: Arc<[Arc<ShardHandle>]>,
+    wakers: Vec<Waker>,
+    settings: Publisher<Settings>,
+    jobs: Arc<JobService>,
+    monitor: MemoryMonitor,
+    policy: Policy,
+    /// The decision that is in force.
+    decision: Decision,
+    next_trim: Instant,
+}
+
+impl Watch {
+    fn run(mut self) {
+        let mut previous_use = 0;
+
+        loop {
+            // Without a reading, the last limits must not stay for ever.
+            let Some(reading) = self.gauge.read() else {
+                self.publish(Decision::default());
+                std::thread::sleep(LONG_INTERVAL);
+                continue;
+            };
+
+            let sample = self.sample(reading);
+            let decision = self.policy.decide(&sample);
+            self.publish(decision);
+            self.report(reading);
+
+            if reading.used >= reading.mark(TRIM_MARK) && !decision.is_crowded {
+                self.trim();
+            }
+
+            let change = reading.used.abs_diff(previous_use);
+            previous_use = reading.used;
+            std::thread::sleep(interval(reading, change));
+        }
+    }
+
+    fn sum(&self, read: impl Fn(&ShardHandle) -> u64) -> u64 {
+        self.shards.iter().map(|shard| read(shard)).sum()
+    }
+
+    fn sample(&self, reading: MemoryReading) -> Sample {
+        let published_keys =
+            Some(self.sum(|shard| shard.limited_bytes.get())).filter(|bytes| *bytes > 0);
+        let max_http = self.sum(|shard| {
+            let http = &shard.protocols.http;
+            http.connections.get() * HTTP_CONNECTION_BYTES + http.pending.get()
+        });
+
+        // The tasks are behind a lock of the scheduler.
+        let is_high = reading.used >= reading.mark(HIGH_MARK);
+        let tasks = if is_high { self.jobs.usage().task_memory } else { 0 };
+
+        Sample {
+            reading,
+            keys: self.sum(|shard| shard.shard_stats.memory_used_bytes.get()),
+            published_keys: published_keys.filter(|_| self.decision.limits.key_ceiling > 0),
+            tasks,
+            redis_clients: self.sum(ShardHandle::redis_client_bytes),
+            max_http,
+        }
+    }
+
+    fn publish(&mut self, decision: Decision) {
+        let old = std::mem::replace(&mut self.decision, decision).limits;
+        let new = decision.limits;
+        self.shards[0].memory_pressure.set(new);
+        TASK_MEMORY.set_exhausted(decision.refuses_tasks);
+
+        // A sleeping shard must publish its keys, or close clients.
+        let has_new_ceiling = old.key_ceiling == 0 && new.key_ceiling > 0;
+        if has_new_ceiling || new.redis_clients != old.redis_clients {
+            self.wakers.iter().for_each(Waker::wake);
+        }
+    }
+
+    fn report(&self, reading: MemoryReading) {
+        let ceiling = self.decision.limits.key_ceiling;
+        let maxmemory = self.settings.subscribe().get().maxmemory;
+        let is_lowest_limit = ceiling > 0 && (maxmemory == 0 || ceiling < maxmemory);
+        let usage = Usage { used_bytes: reading.used, limit_bytes: reading.limit };
+
+        let mut report = self.monitor.lock();
+        report.own_bytes = Some(reading.own);
+        report.http_bytes = self.decision.http_bytes;
+        report.crowded = self.decision.is_crowded.then_some(usage);
+        if is_lowest_limit && reading.used >= reading.mark(HIGH_MARK) {
+            report.keys_limited_at = Some(Instant::now());
+        }
+    }
+
+    fn trim(&mut self) {
+        let began = Instant::now();
+
+        if began >= self.next_trim {
+            dataplane::trim::trim_heap();
+            self.next_trim = Instant::now() + TRIM_PAUSE.max(began.elapsed() * PAUSE_PER_TRIM);
+        }
+    }
+}
+
+/// The time until the next sample, after one whose use differs by `change` from the one before.
+fn interval(reading: MemoryReading, change: u64) -> Duration {
+    let room = reading.mark(TRIM_MARK).saturating_sub(reading.used);
+
+    if room > 2 * AMPLE_BYTES {
+        LONG_INTERVAL
+    } else if change > (room / 32).max(reading.mark(1)) {
+        SHORT_INTERVAL
+    } else {
+        INTERVAL
+    }
+}

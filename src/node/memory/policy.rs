@@ -1,0 +1,226 @@
+//! Decides which consumers are refused as the node's memory runs out.
+//!
+//! The largest consumer stops at 95 % of the limit, and the others at 97 %. All marks are thousandths.
+
+use dataplane::shard::MemoryLimits;
+use host_info::memory::MemoryReading;
+
+const LARGEST_MARK: u64 = 950;
+/// A replica accepts keys up to here, so that those of an equal primary always fit.
+const REPLICA_MARK: u64 = 960;
+const OTHERS_MARK: u64 = 970;
+/// No write begins that could end beyond this mark, whatever the heap has freed.
+const LAST_MARK: u64 = 980;
+/// Refusing a consumer that holds less would not help.
+const NOTABLE_SHARE: u64 = 20;
+/// The most that the keys leave free for one large write.
+const MAX_LARGE_WRITE: u64 = 150;
+/// With more room than this, writes are not checked at all. They cannot use it up before the next sample.
+pub(super) const AMPLE_BYTES: u64 = 4 << 30;
+/// The lowest limit of all Redis clients together.
+const MIN_CLIENT_BYTES: u64 = 1 << 20;
+
+/// The state of the memory, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Sample {
+    pub(super) reading: MemoryReading,
+    pub(super) keys: u64,
+    /// The keys as the shards' check of writes counts them. Shards publish it only under a limit.
+    pub(super) published_keys: Option<u64>,
+    pub(super) tasks: u64,
+    pub(super) redis_clients: u64,
+    /// The most that the open HTTP connections can hold.
+    pub(super) max_http: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Decision {
+    pub(super) limits: MemoryLimits,
+    pub(super) refuses_tasks: bool,
+    /// The memory that no gauge accounts for, as far as HTTP connections can hold it.
+    pub(super) http_bytes: u64,
+    /// Whether the memory is nearly used up, mostly by other programs.
+    pub(super) is_crowded: bool,
+}
+
+/// What earlier samples have shown.
+#[derive(Debug, Default)]
+pub(super) struct Policy {
+    peak: Peak,
+    /// The least memory so far that no gauge accounts for, which the process always needs.
+    baseline: Option<u64>,
+    /// The size of a write that has passed the ceiling by far, such as a transaction's.
+    large_write: u64,
+    previous_keys: u64,
+    previous_ceiling: u64,
+}
+
+/// The state before the keys began to shrink.
+#[derive(Debug, Default)]
+struct Peak {
+    keys: u64,
+    resident: u64,
+}
+
+impl Peak {
+    /// The memory of removed keys that is still resident, and that new keys can use.
+    fn freed_heap(&mut self, keys: u64, resident: u64) -> u64 {
+        let returned = self.resident.saturating_sub(resident);
+        let freed = self.keys.saturating_sub(keys).saturating_sub(returned);
+
+        if freed == 0 {
+            *self = Self { keys, resident };
+        }
+        freed
+    }
+}
+
+impl Policy {
+    pub(super) fn decide(&mut self, sample: &Sample) -> Decision {
+        let Sample { reading, keys, tasks, redis_clients, .. } = *sample;
+        let freed = self.peak.freed_heap(keys, reading.own);
+        let used = reading.used.saturating_sub(freed);
+
+        let rest = reading.own.saturating_sub(freed + keys + tasks + redis_clients);
+        let baseline = *self.baseline.insert(self.baseline.unwrap_or(rest).min(rest));
+        let http_bytes = (rest - baseline).min(sample.max_http);
+
+        // The node could not become the largest holder, so its refusals would only help others.
+        if reading.used.saturating_sub(reading.own) > reading.mark(LARGEST_MARK) / 2 {
+            self.previous_ceiling = 0;
+            let is_crowded = reading.used >= reading.mark(LARGEST_MARK);
+            return Decision { http_bytes, is_crowded, ..Decision::default() };
+        }
+
+        let largest = keys.max(tasks).max(redis_clients).max(http_bytes);
+        let end =
+            |bytes: u64| reading.mark(if bytes == largest { LARGEST_MARK } else { OTHERS_MARK });
+        let is_refused = |bytes: u64| used >= end(bytes) && bytes >= reading.mark(NOTABLE_SHARE);
+
+        let is_replica_full = keys == largest
+            && keys >= reading.mark(NOTABLE_SHARE)
+            && (used >= reading.mark(OTHERS_MARK) || reading.used > reading.mark(LAST_MARK + 10));
+        let client_limit = (redis_clients / 2).max(MIN_CLIENT_BYTES);
+
+        let limits = MemoryLimits {
+            key_ceiling: self.key_ceiling(sample, used, end(keys)),
+            key_capacity: (keys + reading.mark(REPLICA_MARK)).saturating_sub(used).max(1),
+            is_replica_full,
+            redis_clients: if is_refused(redis_clients) { client_limit } else { 0 },
+            refuses_http: is_refused(http_bytes),
+        };
+        Decision { limits, refuses_tasks: is_refused(tasks), http_bytes, is_crowded: false }
+    }
+
+    /// The keys may grow by half of the room up to `end`, since they take more than their count says.
+    fn key_ceiling(&mut self, sample: &Sample, used: u64, end: u64) -> u64 {
+        let reading = sample.reading;
+        if end.saturating_sub(used) > AMPLE_BYTES {
+            self.previous_ceiling = 0;
+            return 0;
+        }
+        // Any ceiling makes the shards publish their use.
+        let Some(keys) = sample.published_keys else { return u64::MAX };
+
+        self.learn_large_write(keys, reading);
+        let last = reading.mark(LAST_MARK) - self.large_write.min(reading.mark(MAX_LARGE_WRITE));
+        let room = |end: u64, used: u64| i128::from(end) - i128::from(used);
+        let room = room(end.min(last), used).min(room(reading.mark(LAST_MARK), reading.used));
+
+        self.previous_keys = keys;
+        self.previous_ceiling = (i128::from(keys) + room / 2).max(1) as u64;
+        self.previous_ceiling
+    }
+
+    /// A transaction or a script of several shards is never stopped halfway, so the next one needs as much room.
+    fn learn_large_write(&mut self, keys: u64, reading: MemoryReading) {
+        if reading.used < reading.mark(500) {
+            self.large_write = 0;
+        } else if self.previous_ceiling > 0 && keys > self.previous_ceiling + reading.mark(10) {
+            // Its values are in memory twice while it runs.
+            self.large_write = self.large_write.max(2 * keys.saturating_sub(self.previous_keys));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MB: u64 = 1_000_000;
+
+    /// A node alone in 1,000 MB, with `keys` of its `resident` megabytes.
+    fn sample(keys: u64, resident: u64) -> Sample {
+        Sample {
+            reading: MemoryReading { limit: 1_000 * MB, used: resident * MB, own: resident * MB },
+            keys: keys * MB,
+            published_keys: Some(keys * MB),
+            tasks: 0,
+            redis_clients: 0,
+            max_http: 0,
+        }
+    }
+
+    fn started() -> Policy {
+        let mut policy = Policy::default();
+        policy.decide(&sample(0, 30));
+        policy.previous_ceiling = 0;
+        policy
+    }
+
+    #[test]
+    fn the_keys_stop_first_and_go_on_in_the_heap_that_they_have_freed() {
+        let mut policy = started();
+        let mut ceiling =
+            |keys, resident| policy.decide(&sample(keys, resident)).limits.key_ceiling / MB;
+
+        assert_eq!(ceiling(820, 850), 870);
+        assert_eq!(ceiling(870, 900), 895);
+        assert_eq!(ceiling(895, 950), 895);
+        assert_eq!(ceiling(805, 950), 820, "up to the last mark, in case the holes do not fit");
+        assert_eq!(ceiling(805, 860), 850, "the heap was trimmed");
+    }
+
+    #[test]
+    fn a_large_write_makes_the_keys_stop_earlier() {
+        let mut policy = started();
+
+        assert_eq!(policy.decide(&sample(800, 830)).limits.key_ceiling, 860 * MB);
+        assert_eq!(policy.decide(&sample(880, 910)).limits.key_ceiling, 840 * MB);
+    }
+
+    #[test]
+    fn a_smaller_consumer_is_refused_later_and_an_idle_one_never() {
+        let decide = |resident| {
+            let others = Sample { tasks: 100 * MB, max_http: MB, ..sample(700, resident) };
+            started().decide(&others)
+        };
+
+        let early = decide(960);
+        assert!(early.limits.key_ceiling < 700 * MB);
+        assert!(!early.refuses_tasks && !early.limits.is_replica_full);
+
+        let late = decide(970);
+        assert!(late.refuses_tasks && late.limits.is_replica_full);
+        assert!(!late.limits.refuses_http && late.limits.redis_clients == 0);
+    }
+
+    #[test]
+    fn connections_that_hold_the_memory_are_refused_before_the_keys() {
+        let http = started().decide(&Sample { max_http: u64::MAX, ..sample(100, 950) }).limits;
+        assert!(http.refuses_http && http.key_ceiling == 110 * MB);
+
+        let redis =
+            started().decide(&Sample { redis_clients: 800 * MB, ..sample(100, 975) }).limits;
+        assert_eq!((redis.redis_clients, redis.is_replica_full), (400 * MB, false));
+    }
+
+    #[test]
+    fn memory_that_other_programs_have_taken_is_only_reported() {
+        let reading = MemoryReading { limit: 1_000 * MB, used: 990 * MB, own: 130 * MB };
+        let decision = started().decide(&Sample { reading, ..sample(100, 130) });
+
+        assert!(decision.is_crowded);
+        assert_eq!(decision.limits, MemoryLimits::default());
+    }
+}
