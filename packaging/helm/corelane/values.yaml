@@ -144,6 +144,8 @@ cluster:
   enabled: false
   # The number of pods, at least 3.
   replicas: 3
+  # Further pods with --proxy-only, and a Service of their own that does not depend on the cache.
+  proxyReplicas: 0
   # The DNS domain of the Kubernetes cluster.
   domain: cluster.local
   # A Secret with the keys `cluster-secret` and `password`. By default the chart creates one with random values.
@@ -171,6 +173,8 @@ cluster:
     className: ""
   # Further flags of `corelane serve`, such as --worker.
   extraArgs: []
+  # The same for the pods of proxyReplicas.
+  proxyExtraArgs: []
   nodeSelector: {}
   tolerations: []
   # The default prefers a different machine for each pod.

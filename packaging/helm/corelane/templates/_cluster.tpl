@@ -3,6 +3,15 @@
 {{ include "corelane.name" . | trunc 44 | trimSuffix "-" }}-cluster
 {{- end }}
 
+{{- define "corelane.cluster.proxiesName" -}}
+{{ include "corelane.name" . | trunc 44 | trimSuffix "-" }}-proxies
+{{- end }}
+
+{{/* The components that have a StatefulSet, separated by spaces. */}}
+{{- define "corelane.cluster.components" -}}
+cluster{{ if int .Values.cluster.proxyReplicas }} proxies{{ end }}
+{{- end }}
+
 {{- define "corelane.cluster.secret" -}}
 {{ .Values.cluster.existingSecret | default (include "corelane.cluster.name" .) }}
 {{- end }}

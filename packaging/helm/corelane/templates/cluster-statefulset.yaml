@@ -5,27 +5,32 @@
 {{- if lt (int64 $cluster.replicas) $needed }}
 {{- fail (printf "cluster.replicas must be at least %d, for three voters and all copies of cluster.keyspace" $needed) }}
 {{- end }}
+{{- range $component := include "corelane.cluster.components" . | splitList " " }}
+{{- $proxyOnly := eq $component "proxies" }}
+{{- $name := include (ternary "corelane.cluster.proxiesName" "corelane.cluster.name" $proxyOnly) $ }}
+{{- with $ }}
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ include "corelane.cluster.name" . }}
+  name: {{ $name }}
   namespace: {{ .Release.Namespace | quote }}
   labels:
-    {{- include "corelane.labels" (list $ "cluster") | nindent 4 }}
+    {{- include "corelane.labels" (list $ $component) | nindent 4 }}
 spec:
-  serviceName: {{ include "corelane.cluster.name" . }}-peers
-  replicas: {{ $cluster.replicas }}
+  serviceName: {{ $name }}-peers
+  replicas: {{ ternary $cluster.proxyReplicas $cluster.replicas $proxyOnly }}
   # No pod becomes ready on its own.
   podManagementPolicy: Parallel
   # Time for clients to reconnect before a rolling update stops the next pod.
   minReadySeconds: 10
   selector:
     matchLabels:
-      {{- include "corelane.selectorLabels" (list $ "cluster") | nindent 6 }}
+      {{- include "corelane.selectorLabels" (list $ $component) | nindent 6 }}
   template:
     metadata:
       labels:
-        {{- include "corelane.labels" (list $ "cluster") | nindent 8 }}
+        {{- include "corelane.labels" (list $ $component) | nindent 8 }}
         corelane.dev/inject: "false"
     spec:
       automountServiceAccountToken: false
@@ -46,7 +51,12 @@ spec:
           args:
             - serve
             - --data-dir=/data
+            {{- if $proxyOnly }}
+            - --proxy-only
+            - --peer=$(POD_NAME).{{ $name }}-peers.{{ .Release.Namespace }}.svc.{{ $cluster.domain }}:7900
+            {{- else }}
             - --peer=$(POD_NAME){{ include "corelane.cluster.peerSuffix" . }}
+            {{- end }}
             - --initial-peers={{ include "corelane.cluster.peers" . }}
             - --cluster-secret-file=/etc/corelane/secret/cluster-secret
             - --initial-config=/etc/corelane/config/keyspace.yaml
@@ -61,7 +71,7 @@ spec:
             - --health=0.0.0.0:9903
             - --shards={{ $cluster.shards }}
             - --maxmemory={{ if kindIs "string" $cluster.maxmemory }}{{ $cluster.maxmemory }}{{ else }}{{ int64 $cluster.maxmemory }}{{ end }}
-            {{- range $cluster.extraArgs }}
+            {{- range ternary ($cluster.proxyExtraArgs | default list) ($cluster.extraArgs | default list) $proxyOnly }}
             - {{ . | quote }}
             {{- end }}
           env:
@@ -86,9 +96,15 @@ spec:
             httpGet: {path: /healthz, port: health}
             timeoutSeconds: 5
             failureThreshold: 6
+          {{- if not $proxyOnly }}
           # Fails during a resync, so that a rolling update or an eviction waits for it.
           readinessProbe:
             httpGet: {path: /readyz/sync, port: health}
+          {{- else }}
+          # Does not depend on the cache.
+          readinessProbe:
+            httpGet: {path: /readyz, port: health}
+          {{- end }}
             periodSeconds: 2
             timeoutSeconds: 2
           resources:
@@ -125,7 +141,7 @@ spec:
                 topologyKey: kubernetes.io/hostname
                 labelSelector:
                   matchLabels:
-                    {{- include "corelane.selectorLabels" (list $ "cluster") | nindent 20 }}
+                    {{- include "corelane.selectorLabels" (list $ $component) | nindent 20 }}
         {{- end }}
   volumeClaimTemplates:
     - metadata:
@@ -138,4 +154,6 @@ spec:
         resources:
           requests:
             storage: {{ $cluster.storage.size }}
+{{- end }}
+{{- end }}
 {{- end }}

@@ -2,8 +2,8 @@
 {{- $name := include "corelane.name" . }}
 {{- $labels := merge (include "corelane.labels" (list $ "monitoring") | fromYaml) ($monitoring.labels | default dict) }}
 {{- if dig "serviceMonitor" "enabled" false $monitoring }}
-{{- range $component := list "gateway" "mesh" "cluster" }}
-{{- if (get $.Values $component).enabled }}
+{{- range $component := concat (list "gateway" "mesh") (include "corelane.cluster.components" . | splitList " ") }}
+{{- if (get $.Values (eq $component "proxies" | ternary "cluster" $component)).enabled }}
 ---
 # The name of this Service becomes the label `job`.
 apiVersion: v1
