@@ -10,6 +10,7 @@ mod light_members;
 pub(crate) mod limits;
 mod loaded;
 mod namespaces;
+mod proxy_only;
 pub(crate) mod recovery;
 mod voters;
 pub(crate) mod workload_certificates;

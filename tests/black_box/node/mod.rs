@@ -13,6 +13,7 @@ pub(crate) mod manual;
 mod many_shards;
 pub(crate) mod metrics_page;
 pub(crate) mod monitoring;
+mod neighbours;
 mod oldest_kernel;
 mod problems;
 pub(crate) mod released;

@@ -1,0 +1,327 @@
+//! One system of a node uses up a resource. The others must not fail, `status` must name the culprit,
+//! and the node must recover by itself.
+
+use std::io::Write;
+use std::net::TcpStream;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
+
+use support::commands::{apply_soon, must, run_with};
+use support::http_client::{HttpClient, content};
+use support::http_node::{Folder, errors};
+use support::http_server::Upstream;
+use support::resp::Value;
+use support::small_disk::SmallDisk;
+use support::{Client, Node, Options, comes_about, eventually};
+
+const SOON: Duration = Duration::from_secs(120);
+const OPEN_FILES: usize = 512;
+const DISK_MEGABYTES: u32 = 64;
+
+#[derive(Clone, Copy, Debug)]
+enum System {
+    Site,
+    Cache,
+    Jobs,
+}
+
+use System::{Cache, Jobs, Site};
+
+/// A node with a site, a cache and queues, and little of each resource.
+struct Shop {
+    node: Node,
+    handler: Upstream,
+    _site: Upstream,
+    hung: Upstream,
+    /// How long `status` may take to name a consumer, and to become clean again.
+    naming_time: Duration,
+    recovery_time: Duration,
+}
+
+fn document(api: &str, kind: &str, name: &str, spec: &str) -> String {
+    format!("---\napiVersion: {api}\nkind: {kind}\nmetadata: {{name: {name}}}\nspec: {{{spec}}}\n")
+}
+
+fn route(name: &str, path: &str, backend: &Upstream) -> String {
+    let rule = format!(
+        "matches: [{{path: {{value: {path}}}}}], backendRefs: [{{url: 'http://{}'}}]",
+        backend.addr
+    );
+    document("gateway.networking.k8s.io/v1", "HTTPRoute", name, &format!("rules: [{{{rule}}}]"))
+}
+
+fn job(name: &str, spec: &str) -> String {
+    document("corelane.dev/v1", "ScheduledJob", name, spec)
+}
+
+impl Shop {
+    fn start(dir: &Folder, flags: &[&str]) -> Self {
+        let data = dir.path("disk/data").display().to_string();
+        let options = Options { ulimit: Some(format!("-n {OPEN_FILES}")), ..Options::default() };
+        let own = ["--data-dir", &data, "--worker", "--memory-limit", "128mb"];
+        let node =
+            Node::start_with(own.iter().chain(flags).fold(options, |it, flag| it.arg(*flag)));
+
+        let [site, hung, handler] = [(); 3].map(|()| Upstream::start());
+        let http = |backend: &Upstream, path: &str| {
+            format!("http: {{url: 'http://{}{path}', method: POST}}", backend.addr)
+        };
+        let documents = [
+            route("site", "/", &site),
+            route("hung", "/hold", &hung),
+            job("mail", &http(&handler, "/echo")),
+            job("import", &http(&hung, "/echo")),
+            job("slow", &http(&hung, "/slow/8000/1")),
+            job("noisy", "command: {argv: [sh, -c, 'head -c 1000000 /dev/zero; exit 1']}"),
+        ];
+        apply_soon(node.admin, &documents.concat());
+        eventually("the keys are loaded", SOON, || !node.client().call("DBSIZE").is_error());
+
+        Self { node, handler, _site: site, hung, naming_time: SOON, recovery_time: SOON }
+    }
+
+    /// Uses a system once, over a new connection.
+    fn visit(&self, system: System) {
+        match system {
+            Site => {
+                let response = HttpClient::connect(self.node.http[0]).get("/bytes/100");
+                assert_eq!(response.status, 200, "{}", response.text());
+            }
+            Cache => assert_eq!(self.node.client().call("SET cart 1"), Value::ok()),
+            Jobs => {
+                let before = self.handler.requests();
+                must(self.node.admin, &["job", "enqueue", "mail", "--body", "hello"]);
+                eventually("the task runs", SOON, || self.handler.requests() > before);
+            }
+        }
+    }
+
+    /// Runs `trouble` while the `spared` systems have traffic, and then waits for the recovery.
+    fn withstand(&self, spared: &[System], trouble: impl FnOnce()) {
+        let visit_all = || spared.iter().for_each(|system| self.visit(*system));
+        visit_all();
+
+        std::thread::scope(|scope| {
+            // A panic drops the sender, too.
+            let (_running, ended) = mpsc::channel::<()>();
+            scope.spawn(move || {
+                while ended.recv_timeout(Duration::from_millis(500))
+                    == Err(RecvTimeoutError::Timeout)
+                {
+                    visit_all();
+                }
+            });
+            trouble();
+        });
+
+        let is_clean = || {
+            std::thread::sleep(Duration::from_millis(500));
+            run_with(self.node.admin, &["status", "--strict", "--exit-code"], "").good
+        };
+        assert!(comes_about(self.recovery_time, is_clean), "{}", self.status());
+        [Site, Cache, Jobs].into_iter().for_each(|system| self.visit(system));
+    }
+
+    fn status(&self) -> String {
+        run_with(self.node.admin, &["status"], "").out
+    }
+
+    /// Waits until `status` has all `words`. It shows only recent refusals, so `provoke` causes more.
+    fn expect_named(&self, words: &[&str], mut provoke: impl FnMut()) {
+        let is_named = || {
+            provoke();
+            let status = self.status();
+            words.iter().all(|word| status.contains(word))
+        };
+        assert!(comes_about(self.naming_time, is_named), "no {words:?} in {}", self.status());
+    }
+
+    /// Returns whether all tasks were accepted.
+    fn enqueue(&self, job: &str, count: usize, body_bytes: usize) -> bool {
+        let task = format!("{{\"body\": \"{}\"}}\n", "x".repeat(body_bytes));
+        run_with(self.node.admin, &["job", "enqueue", job, "-f", "-"], &task.repeat(count)).good
+    }
+
+    fn keys_take_the_memory(&self) {
+        self.withstand(&[Site, Jobs], || {
+            let mut client = self.node.client();
+            let value = "v".repeat(100_000);
+            let mut keys = 0..2_000;
+            let mut fill = || {
+                let mut replies =
+                    keys.by_ref().map(|n| client.command(&["SET", &n.to_string(), &value]));
+                let refusal = replies.find(Value::is_error).expect("200 MB do not fit");
+                assert!(refusal.text().starts_with("OOM"), "{refusal:?}");
+            };
+
+            fill();
+            self.expect_named(&["lacks memory, and has refused keys"], fill);
+            [Site, Jobs].into_iter().for_each(|system| self.visit(system));
+            assert_eq!(client.call("FLUSHALL"), Value::ok());
+        });
+    }
+
+    fn tasks_take_their_memory(&self) {
+        self.withstand(&[Site, Cache, Jobs], || {
+            must(self.node.admin, &["job", "pause", "import"]);
+            assert!((0..100).any(|_| !self.enqueue("import", 10, 100_000)), "100 MB do not fit");
+
+            self.expect_named(&["has refused tasks", "Job import"], || {
+                _ = self.enqueue("import", 10, 100_000)
+            });
+            must(self.node.admin, &["job", "resume", "import"]);
+        });
+    }
+
+    fn a_hung_backend_takes_the_descriptors(&self) {
+        self.withstand(&[Site, Cache, Jobs], || {
+            let mut visitors = Vec::new();
+            let mut add_visitor = || {
+                let mut visitor = HttpClient::connect(self.node.http[0]);
+                // A visitor without a request belongs to no Service, so they come one by one.
+                let hung = self.hung.requests();
+                visitor.send("GET /hold HTTP/1.1\r\nHost: shop\r\n\r\n");
+                visitor.stream.set_nonblocking(true).expect("a socket");
+
+                let is_refused = || visitor.stream.peek(&mut [0]).is_ok();
+                eventually("it hangs or is refused", SOON, || {
+                    self.hung.requests() > hung || is_refused()
+                });
+                visitor.reset_on_drop();
+                visitors.push(visitor);
+            };
+
+            (0..OPEN_FILES / 2).for_each(|_| add_visitor());
+            assert!(errors(&self.node, "no_descriptor") > 0);
+
+            let service = self.hung.addr.port().to_string();
+            self.expect_named(
+                &["has refused backends", "most held by Service", &service],
+                add_visitor,
+            );
+            [Site, Cache].into_iter().for_each(|system| self.visit(system));
+        });
+    }
+
+    fn redis_clients_take_the_descriptors(&self) {
+        self.withstand(&[Site, Jobs], || {
+            let mut clients: Vec<TcpStream> = Vec::new();
+            let mut fill = || {
+                loop {
+                    let mut client = Client::connect(self.node.resp);
+                    let _ = client.stream.write_all(b"PING\r\n");
+
+                    // A reset can discard the error.
+                    match client.try_reply() {
+                        Ok(Some(reply)) if !reply.is_error() => clients.push(client.stream),
+                        _ => return,
+                    }
+                }
+            };
+
+            fill();
+            self.expect_named(&["lacks descriptors", "largest holder is redis_clients"], fill);
+            self.visit(Site);
+        });
+    }
+
+    fn attempts_take_the_descriptors(&self) {
+        self.withstand(&[Site, Cache, Jobs], || {
+            assert!(self.enqueue("slow", OPEN_FILES / 2, 1));
+            self.expect_named(&["has refused attempts", "Job slow"], || ());
+            [Site, Cache].into_iter().for_each(|system| self.visit(system));
+        });
+    }
+
+    fn output_takes_the_disk(&self) {
+        self.withstand(&[Site, Cache], || {
+            let mut total = 0;
+            let mut add_tasks = |count| {
+                assert!(self.enqueue("noisy", count, 1));
+                total += count;
+
+                let failed = format!("{total} failed");
+                eventually(&failed, SOON, || {
+                    must(self.node.admin, &["job", "ls"]).contains(&failed)
+                });
+            };
+
+            add_tasks(DISK_MEGABYTES as usize);
+            self.expect_named(&["lacks disk, and has refused job_output", "Job noisy"], || {
+                add_tasks(1)
+            });
+            self.visit(Cache);
+            must(self.node.admin, &["job", "purge", "noisy"]);
+        });
+    }
+
+    fn the_journal_takes_the_disk(&self, dir: &Folder) {
+        // A full journal refuses FLUSHALL, too, so an operator must free something else.
+        let other_file = dir.path("disk/other");
+        std::fs::write(&other_file, vec![1; 30 << 20]).expect("room for a file");
+
+        self.withstand(&[Site], || {
+            let mut client = self.node.client();
+            let is_refused = |n: u32| {
+                let key = n.to_string();
+                let value = content(&key, 100_000);
+                client.command(&[&b"SET"[..], key.as_bytes(), &value]).is_error()
+            };
+            assert!((0..2_000).any(is_refused));
+
+            self.expect_named(&["task_failed", "disk"], || ());
+            std::fs::remove_file(&other_file).expect("removed");
+            eventually("writes are back", SOON, || !client.call("FLUSHALL").is_error());
+            eventually("a snapshot replaces the journal", SOON, || !client.call("SAVE").is_error());
+        });
+    }
+}
+
+#[test]
+#[ignore = "ci: slow"]
+fn keys_stop_before_the_memory_ends() {
+    let dir = Folder::new();
+    let shop = Shop::start(&dir, &["--durability", "none"]);
+
+    shop.keys_take_the_memory();
+}
+
+#[test]
+#[ignore = "ci: slow"]
+fn a_hung_backend_leaves_descriptors_to_the_others() {
+    let dir = Folder::new();
+    Shop::start(&dir, &[]).a_hung_backend_takes_the_descriptors();
+}
+
+#[test]
+#[ignore = "ci: needs root"]
+fn the_output_of_jobs_leaves_the_disk_to_the_others() {
+    let dir = Folder::new();
+    let _disk = SmallDisk::new(&dir.path("disk"), DISK_MEGABYTES);
+    Shop::start(&dir, &[]).output_takes_the_disk();
+}
+
+#[test]
+#[ignore = "soak: takes minutes, needs root"]
+fn each_system_uses_up_each_resource_in_turn() {
+    let start = |dir: &Folder| Shop {
+        naming_time: Duration::from_secs(10),
+        recovery_time: Duration::from_secs(60),
+        ..Shop::start(dir, &["--shards", "4", "--key-shards", "4"])
+    };
+
+    let dir = Folder::new();
+    let shop = start(&dir);
+    shop.keys_take_the_memory();
+    shop.tasks_take_their_memory();
+    shop.a_hung_backend_takes_the_descriptors();
+    shop.redis_clients_take_the_descriptors();
+    shop.attempts_take_the_descriptors();
+    drop(shop);
+
+    let dir = Folder::new();
+    let _disk = SmallDisk::new(&dir.path("disk"), DISK_MEGABYTES);
+    let shop = start(&dir);
+    shop.output_takes_the_disk();
+    shop.the_journal_takes_the_disk(&dir);
+}
