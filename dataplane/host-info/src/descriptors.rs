@@ -55,7 +55,7 @@ pub fn max_light_members() -> u64 {
 
 /// The most descriptors of the attempts of jobs, under a `limit` of open files.
 pub fn max_for_attempts(limit: u64) -> u64 {
-    limit / 16 * 13
+    limit / 4 * 3
 }
 
 /// How many descriptors were free when one was opened.

@@ -332,7 +332,7 @@ impl Service {
             health: self.health(session, now.mono),
             disk: self.node.disk.latency(),
             domain: self.domain,
-            capacity: self.node.stores.capacity(self.memory_limit()),
+            capacity: self.node.stores.capacity(self.key_capacity()),
             backlog_size: self.settings.get().backlog_size,
             ..local
         };
@@ -426,10 +426,13 @@ impl Service {
     }
 
     fn memory_limit(&self) -> u64 {
-        let maxmemory = Some(self.settings.get().maxmemory).filter(|limit| *limit > 0);
-        let capacity = self.shards[0].memory_pressure.key_capacity();
+        Some(self.settings.get().maxmemory).filter(|limit| *limit > 0).unwrap_or(self.system_memory)
+    }
 
-        maxmemory.into_iter().chain(capacity).min().unwrap_or(self.system_memory)
+    /// The memory of keys that this node can take from others.
+    fn key_capacity(&self) -> u64 {
+        let limit = self.memory_limit();
+        self.shards[0].memory_pressure.key_capacity().map_or(limit, |capacity| capacity.min(limit))
     }
 
     fn health(&self, session: &Session, now: Nanos) -> Health {

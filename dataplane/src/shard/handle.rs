@@ -84,7 +84,7 @@ pub struct ShardHandle {
     pub shard_stats: Arc<ShardStats>,
     /// The memory of the keys that the shard has loaded at its start, before any eviction.
     pub loaded_bytes: store::stats::Counter,
-    /// The memory of the shard's keys as `maxmemory` counts it. It is current only under a limit.
+    /// The memory of the shard's keys as `maxmemory` counts it.
     pub limited_bytes: store::stats::Counter,
     /// Mailbox for requesting the shard's histograms.
     pub stages: Mailbox<Stages>,

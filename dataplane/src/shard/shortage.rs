@@ -11,6 +11,8 @@ use super::ShardHandle;
 
 /// The systems that accept clients.
 const SYSTEMS: [Owner; 3] = [Owner::Resp, Owner::Http, Owner::Tcp];
+/// A system with fewer connections is not the cause of a shortage. Jobs or files may be.
+const MIN_CONNECTIONS: u64 = 32;
 
 /// The resource that the node lacks for a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +41,8 @@ fn lacks_descriptor(node: &[Arc<ShardHandle>], system: Owner, supply: Supply) ->
             let others = || SYSTEMS.into_iter().filter(|other| *other != system);
             let own = connections(node, system);
 
-            others().any(|other| node[0].clients.of(other).is_in_use())
+            own >= MIN_CONNECTIONS
+                && others().any(|other| node[0].clients.of(other).is_in_use())
                 && others().all(|other| connections(node, other) <= own)
         }
         Supply::Reserved => true,

@@ -121,8 +121,8 @@ impl<D: Driver> EventLoop<D> {
         cx.shard.notify_changes();
         if cx.shard.has_memory_limit() {
             cx.shard.publish_memory_usage(); // expiry may have made room for other shards
-            cx.node[usize::from(cx.shard.id.0)].limited_bytes.set(cx.shard.memory_for_limit());
         }
+        cx.node[usize::from(cx.shard.id.0)].limited_bytes.set(cx.shard.memory_for_limit());
         cx.shard.measure(cx.now, traffic);
         // The snapshot step follows expiry, so that it sees those deletions.
         let step = snapshot.map(|_| cx.driver.cpu_time());

@@ -103,10 +103,14 @@ impl Shard {
     /// never stopped halfway, so its latest run has to tell.
     #[inline]
     pub(super) fn is_script_too_large(&self, sha: &Sha) -> bool {
+        let Some(large) = self.large_script.as_ref().filter(|it| it.sha == *sha) else {
+            return false;
+        };
+
+        // With other arguments it may add little, so it is refused only near the end of the memory.
+        let bytes = large.bytes.min(self.node_memory_estimate() / 8);
         // Lua and the journal hold the values, too.
-        self.large_script
-            .as_ref()
-            .is_some_and(|large| large.sha == *sha && self.exceeds_free_memory(2 * large.bytes))
+        self.exceeds_free_memory(2 * bytes)
     }
 
     /// Notes how much a run of the script `sha` has added to the keys so far.
@@ -185,8 +189,24 @@ impl Shard {
         }
 
         self.memory_ceiling == 0
-            || self.node_memory_estimate() < self.memory_ceiling
+            || self.node_memory_estimate() < self.memory_ceiling + self.eviction_slack()
             || self.follows_writer()
+    }
+
+    /// The memory down to which a write evicts keys. A ceiling just below `maxmemory` lowers it, so that
+    /// a cache which is meant to evict goes on.
+    fn eviction_target(&self) -> u64 {
+        let maxmemory = self.settings.maxmemory;
+        let is_close = (maxmemory - maxmemory / 4..maxmemory).contains(&self.memory_ceiling);
+        let evicts = self.settings.policy != EvictionPolicy::NoEviction;
+
+        if is_close && evicts { self.memory_ceiling } else { maxmemory }
+    }
+
+    /// How far writes may pass the ceiling while another shard evicts for them.
+    fn eviction_slack(&self) -> u64 {
+        let evicts_at_ceiling = self.eviction_target() < self.settings.maxmemory;
+        if evicts_at_ceiling { self.memory_ceiling / 256 } else { 0 }
     }
 
     #[inline]
@@ -283,7 +303,7 @@ impl Shard {
     fn evict_step(&mut self, now: Now) -> Step {
         self.publish_memory_usage();
         // A replica follows its primary, even beyond its own limit.
-        if self.node_memory_estimate() <= self.settings.maxmemory || self.follows_writer() {
+        if self.node_memory_estimate() <= self.eviction_target() || self.follows_writer() {
             return Step::Fits;
         }
         if let Some(step) = self.expiry_step(now) {

@@ -56,7 +56,7 @@ pub struct Shard {
     pub budget: Option<Arc<MemoryBudget>>,
     pub(super) allowance: Allowance,
     /// The memory of all shards' keys from which writes are refused, because the node has no more.
-    /// Unlike `maxmemory`, it evicts nothing. 0 is no ceiling.
+    /// It evicts only if `maxmemory` is a little higher. 0 is no ceiling.
     pub memory_ceiling: u64,
     pub(super) large_script: Option<super::eviction::LargeScript>,
     /// The node-wide state of CLIENT PAUSE.

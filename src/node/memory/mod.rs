@@ -32,8 +32,8 @@ const TRIM_PAUSE: Duration = Duration::from_secs(1);
 const PAUSE_PER_TRIM: u32 = 100;
 /// A little longer than `status` shows a refusal.
 const REPORT_TIME: Duration = Duration::from_secs(15);
-/// The most memory of one HTTP connection, besides its unsent bytes.
-const HTTP_CONNECTION_BYTES: u64 = 256 << 10;
+/// The memory of a busy HTTP connection, besides its unsent bytes.
+const HTTP_CONNECTION_BYTES: u64 = 64 << 10;
 
 /// What the thread has found, for `status` and the metrics.
 #[derive(Clone, Copy, Debug, Default)]
@@ -104,16 +104,18 @@ struct Watch {
 impl Watch {
     fn run(mut self) {
         let mut previous_use = 0;
+        let mut sampled_at = Instant::now();
 
         loop {
             // Without a reading, the last limits must not stay for ever.
-            let Some(reading) = self.gauge.read() else {
+            let Some(reading) = self.read() else {
                 self.publish(Decision::default());
                 std::thread::sleep(LONG_INTERVAL);
                 continue;
             };
 
-            let sample = self.sample(reading);
+            let elapsed = std::mem::replace(&mut sampled_at, Instant::now()).elapsed();
+            let sample = self.sample(reading, elapsed);
             let decision = self.policy.decide(&sample);
             self.publish(decision);
             self.report(reading);
@@ -128,13 +130,20 @@ impl Watch {
         }
     }
 
+    fn read(&self) -> Option<MemoryReading> {
+        let reading = self.gauge.read()?;
+        let is_of_machine = !MemoryBudgets::of_process().has_own_limit();
+
+        let is_high = reading.used >= reading.limit / 2;
+        let cache = if is_of_machine && is_high { zfs_cache_bytes().unwrap_or(0) } else { 0 };
+        Some(MemoryReading { used: reading.used.saturating_sub(cache), ..reading })
+    }
+
     fn sum(&self, read: impl Fn(&ShardHandle) -> u64) -> u64 {
         self.shards.iter().map(|shard| read(shard)).sum()
     }
 
-    fn sample(&self, reading: MemoryReading) -> Sample {
-        let published_keys =
-            Some(self.sum(|shard| shard.limited_bytes.get())).filter(|bytes| *bytes > 0);
+    fn sample(&self, reading: MemoryReading, elapsed: Duration) -> Sample {
         let max_http = self.sum(|shard| {
             let http = &shard.protocols.http;
             http.connections.get() * HTTP_CONNECTION_BYTES + http.pending.get()
@@ -147,7 +156,9 @@ impl Watch {
         Sample {
             reading,
             keys: self.sum(|shard| shard.shard_stats.memory_used_bytes.get()),
-            published_keys: published_keys.filter(|_| self.decision.limits.key_ceiling > 0),
+            limited_keys: self.sum(|shard| shard.limited_bytes.get()),
+            response_cache: self.shards[0].response_cache.usage().used_bytes,
+            elapsed,
             tasks,
             redis_clients: self.sum(ShardHandle::redis_client_bytes),
             max_http,
@@ -160,9 +171,8 @@ impl Watch {
         self.shards[0].memory_pressure.set(new);
         TASK_MEMORY.set_exhausted(decision.refuses_tasks);
 
-        // A sleeping shard must publish its keys, or close clients.
-        let has_new_ceiling = old.key_ceiling == 0 && new.key_ceiling > 0;
-        if has_new_ceiling || new.redis_clients != old.redis_clients {
+        // A sleeping shard must close clients.
+        if new.redis_clients != old.redis_clients {
             self.wakers.iter().for_each(Waker::wake);
         }
     }
@@ -190,6 +200,17 @@ impl Watch {
             self.next_trim = Instant::now() + TRIM_PAUSE.max(began.elapsed() * PAUSE_PER_TRIM);
         }
     }
+}
+
+/// The part of ZFS's cache that shrinks on demand. `MemAvailable` counts it as used.
+fn zfs_cache_bytes() -> Option<u64> {
+    let table = std::fs::read_to_string("/proc/spl/kstat/zfs/arcstats").ok()?;
+    let value = |name: &str| {
+        let row = table.lines().find(|row| row.split_whitespace().next() == Some(name))?;
+        row.split_whitespace().last()?.parse::<u64>().ok()
+    };
+
+    Some(value("size")?.saturating_sub(value("c_min")?))
 }
 
 /// The time until the next sample, after one whose use differs by `change` from the one before.

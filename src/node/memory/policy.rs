@@ -2,6 +2,8 @@
 //!
 //! The largest consumer stops at 95 % of the limit, and the others at 97 %. All marks are thousandths.
 
+use std::time::Duration;
+
 use dataplane::shard::MemoryLimits;
 use host_info::memory::MemoryReading;
 
@@ -13,8 +15,10 @@ const OTHERS_MARK: u64 = 970;
 const LAST_MARK: u64 = 980;
 /// Refusing a consumer that holds less would not help.
 const NOTABLE_SHARE: u64 = 20;
-/// The most that the keys leave free for one large write.
-const MAX_LARGE_WRITE: u64 = 150;
+/// On a larger machine, the room beyond each mark is that of this size: 4 GiB at 95 %.
+const MAX_SCALE_BYTES: u64 = 80 << 30;
+/// The time in which the usual memory of other programs can rise by a thousandth of the limit.
+const FOREIGN_RISE: Duration = Duration::from_secs(1);
 /// With more room than this, writes are not checked at all. They cannot use it up before the next sample.
 pub(super) const AMPLE_BYTES: u64 = 4 << 30;
 /// The lowest limit of all Redis clients together.
@@ -25,8 +29,11 @@ const MIN_CLIENT_BYTES: u64 = 1 << 20;
 pub(super) struct Sample {
     pub(super) reading: MemoryReading,
     pub(super) keys: u64,
-    /// The keys as the shards' check of writes counts them. Shards publish it only under a limit.
-    pub(super) published_keys: Option<u64>,
+    /// The keys as the shards' check of writes counts them.
+    pub(super) limited_keys: u64,
+    pub(super) response_cache: u64,
+    /// The time since the previous sample.
+    pub(super) elapsed: Duration,
     pub(super) tasks: u64,
     pub(super) redis_clients: u64,
     /// The most that the open HTTP connections can hold.
@@ -49,10 +56,14 @@ pub(super) struct Policy {
     peak: Peak,
     /// The least memory so far that no gauge accounts for, which the process always needs.
     baseline: Option<u64>,
-    /// The size of a write that has passed the ceiling by far, such as a transaction's.
-    large_write: u64,
+    /// The memory of other programs, without their short peaks.
+    usual_foreign: Option<u64>,
     previous_keys: u64,
-    previous_ceiling: u64,
+}
+
+/// The use at which `permille` thousandths of the limit count as reached.
+fn threshold(reading: MemoryReading, permille: u64) -> u64 {
+    reading.limit - reading.limit.min(MAX_SCALE_BYTES) / 1_000 * (1_000 - permille)
 }
 
 /// The state before the keys began to shrink.
@@ -77,34 +88,42 @@ impl Peak {
 
 impl Policy {
     pub(super) fn decide(&mut self, sample: &Sample) -> Decision {
-        let Sample { reading, keys, tasks, redis_clients, .. } = *sample;
+        let Sample { reading, keys, tasks, redis_clients, response_cache, .. } = *sample;
         let freed = self.peak.freed_heap(keys, reading.own);
         let used = reading.used.saturating_sub(freed);
 
-        let rest = reading.own.saturating_sub(freed + keys + tasks + redis_clients);
+        let rest =
+            reading.own.saturating_sub(freed + keys + tasks + redis_clients + response_cache);
         let baseline = *self.baseline.insert(self.baseline.unwrap_or(rest).min(rest));
         let http_bytes = (rest - baseline).min(sample.max_http);
 
+        let foreign = reading.used.saturating_sub(reading.own);
+        let usual_foreign = self.follow_foreign(foreign, sample);
+        let have_keys_grown = keys > std::mem::replace(&mut self.previous_keys, keys);
+
         // The node could not become the largest holder, so its refusals would only help others.
-        if reading.used.saturating_sub(reading.own) > reading.mark(LARGEST_MARK) / 2 {
-            self.previous_ceiling = 0;
-            let is_crowded = reading.used >= reading.mark(LARGEST_MARK);
+        if foreign > reading.mark(LARGEST_MARK) / 2 {
+            let is_crowded = reading.used >= threshold(reading, LARGEST_MARK);
             return Decision { http_bytes, is_crowded, ..Decision::default() };
         }
 
         let largest = keys.max(tasks).max(redis_clients).max(http_bytes);
-        let end =
-            |bytes: u64| reading.mark(if bytes == largest { LARGEST_MARK } else { OTHERS_MARK });
+        let end = |bytes: u64| {
+            threshold(reading, if bytes == largest { LARGEST_MARK } else { OTHERS_MARK })
+        };
         let is_refused = |bytes: u64| used >= end(bytes) && bytes >= reading.mark(NOTABLE_SHARE);
 
-        let is_replica_full = keys == largest
+        // A copy is too valuable to drop for a backup or a command that soon ends.
+        let lasting_use = used.saturating_sub(foreign - usual_foreign);
+        let is_replica_full = have_keys_grown
+            && keys == largest
             && keys >= reading.mark(NOTABLE_SHARE)
-            && (used >= reading.mark(OTHERS_MARK) || reading.used > reading.mark(LAST_MARK + 10));
+            && lasting_use >= threshold(reading, OTHERS_MARK);
         let client_limit = (redis_clients / 2).max(MIN_CLIENT_BYTES);
 
         let limits = MemoryLimits {
-            key_ceiling: self.key_ceiling(sample, used, end(keys)),
-            key_capacity: (keys + reading.mark(REPLICA_MARK)).saturating_sub(used).max(1),
+            key_ceiling: key_ceiling(sample, used, end(keys)),
+            key_capacity: (keys + threshold(reading, REPLICA_MARK)).saturating_sub(used).max(1),
             is_replica_full,
             redis_clients: if is_refused(redis_clients) { client_limit } else { 0 },
             refuses_http: is_refused(http_bytes),
@@ -112,35 +131,26 @@ impl Policy {
         Decision { limits, refuses_tasks: is_refused(tasks), http_bytes, is_crowded: false }
     }
 
-    /// The keys may grow by half of the room up to `end`, since they take more than their count says.
-    fn key_ceiling(&mut self, sample: &Sample, used: u64, end: u64) -> u64 {
-        let reading = sample.reading;
-        if end.saturating_sub(used) > AMPLE_BYTES {
-            self.previous_ceiling = 0;
-            return 0;
-        }
-        // Any ceiling makes the shards publish their use.
-        let Some(keys) = sample.published_keys else { return u64::MAX };
+    /// Returns the usual memory of other programs, which falls at once and rises slowly.
+    fn follow_foreign(&mut self, foreign: u64, sample: &Sample) -> u64 {
+        let rise = sample.reading.mark(1) as f64 * sample.elapsed.div_duration_f64(FOREIGN_RISE);
+        let usual = self.usual_foreign.map_or(foreign, |usual| foreign.min(usual + rise as u64));
 
-        self.learn_large_write(keys, reading);
-        let last = reading.mark(LAST_MARK) - self.large_write.min(reading.mark(MAX_LARGE_WRITE));
-        let room = |end: u64, used: u64| i128::from(end) - i128::from(used);
-        let room = room(end.min(last), used).min(room(reading.mark(LAST_MARK), reading.used));
+        *self.usual_foreign.insert(usual)
+    }
+}
 
-        self.previous_keys = keys;
-        self.previous_ceiling = (i128::from(keys) + room / 2).max(1) as u64;
-        self.previous_ceiling
+/// The keys may grow by half of the room up to `end`, since they take more than their count says.
+fn key_ceiling(sample: &Sample, used: u64, end: u64) -> u64 {
+    if end.saturating_sub(used) > AMPLE_BYTES {
+        return 0;
     }
 
-    /// A transaction or a script of several shards is never stopped halfway, so the next one needs as much room.
-    fn learn_large_write(&mut self, keys: u64, reading: MemoryReading) {
-        if reading.used < reading.mark(500) {
-            self.large_write = 0;
-        } else if self.previous_ceiling > 0 && keys > self.previous_ceiling + reading.mark(10) {
-            // Its values are in memory twice while it runs.
-            self.large_write = self.large_write.max(2 * keys.saturating_sub(self.previous_keys));
-        }
-    }
+    let room_to = |end: u64, used: u64| i128::from(end) - i128::from(used);
+    let last_room = room_to(threshold(sample.reading, LAST_MARK), sample.reading.used);
+    let room = room_to(end, used).min(last_room);
+
+    (i128::from(sample.limited_keys) + room / 2).max(1) as u64
 }
 
 #[cfg(test)]
@@ -154,7 +164,9 @@ mod tests {
         Sample {
             reading: MemoryReading { limit: 1_000 * MB, used: resident * MB, own: resident * MB },
             keys: keys * MB,
-            published_keys: Some(keys * MB),
+            limited_keys: keys * MB,
+            response_cache: 0,
+            elapsed: Duration::from_millis(100),
             tasks: 0,
             redis_clients: 0,
             max_http: 0,
@@ -164,7 +176,6 @@ mod tests {
     fn started() -> Policy {
         let mut policy = Policy::default();
         policy.decide(&sample(0, 30));
-        policy.previous_ceiling = 0;
         policy
     }
 
@@ -182,11 +193,17 @@ mod tests {
     }
 
     #[test]
-    fn a_large_write_makes_the_keys_stop_earlier() {
-        let mut policy = started();
+    fn a_replica_keeps_its_copy_while_another_program_briefly_takes_the_rest() {
+        let reading = MemoryReading { limit: 1_000 * MB, used: 990 * MB, own: 580 * MB };
+        let decision = started().decide(&Sample { reading, ..sample(550, 580) });
 
-        assert_eq!(policy.decide(&sample(800, 830)).limits.key_ceiling, 860 * MB);
-        assert_eq!(policy.decide(&sample(880, 910)).limits.key_ceiling, 840 * MB);
+        assert!(!decision.limits.is_replica_full);
+    }
+
+    #[test]
+    fn a_large_machine_keeps_only_four_gibibytes_free() {
+        let reading = MemoryReading { limit: 512 << 30, used: 0, own: 0 };
+        assert_eq!((reading.limit - threshold(reading, LARGEST_MARK)).div_ceil(1 << 30), 4);
     }
 
     #[test]

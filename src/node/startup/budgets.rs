@@ -48,6 +48,9 @@ pub(crate) struct MemoryBudgets {
 impl MemoryBudgets {
     /// Fixes the budgets of a node, before any is used. `flag` is `--memory-limit`.
     pub(crate) fn set_for_node(flag: Option<u64>) {
+        // A lower limit of the container comes first.
+        let flag =
+            flag.filter(|limit| container_memory().is_none_or(|container| *limit < container));
         let limits = flag.filter(|limit| *limit > 0).into_iter().chain(container_memory());
         let budgets = BUDGETS.get_or_init(|| Self { flag, ..Self::within(limits.min()) });
 

@@ -100,7 +100,7 @@ mod tests {
         let other = JobName::from("other");
 
         while holders.try_take(&hung, 2, 1_024, false) {}
-        assert_eq!(holders.total, 832);
+        assert_eq!(holders.total, 768);
 
         for _ in 0..2 {
             assert!(holders.try_take(&other, 2, 1_024, true));

@@ -24,7 +24,7 @@ const KILL_MARK: u64 = 950;
 /// The same for a small command. The node's own consumers stop below it.
 const SMALL_KILL_MARK: u64 = 980;
 /// The thousandths of the memory that a small command holds at most.
-const SMALL_COMMAND: u64 = 20;
+const SMALL_COMMAND: u64 = 50;
 const INTERVAL: Duration = Duration::from_millis(10);
 /// The interval while the use grows so fast that it would reach the mark within a few readings.
 const SHORT_INTERVAL: Duration = Duration::from_millis(1);
@@ -171,12 +171,13 @@ impl CommandWatch {
     fn kill_largest_if_due(&self, reading: MemoryReading) {
         let groups: Vec<Pid> = lock(&self.state).commands.keys().copied().collect();
         let sizes: Vec<_> = groups.into_iter().map(|group| (group, tree_bytes(group))).collect();
-        self.resident_bytes.store(sizes.iter().map(|(_, bytes)| bytes).sum(), Ordering::Relaxed);
+        let total = sizes.iter().map(|(_, bytes)| bytes).sum();
+        self.resident_bytes.store(total, Ordering::Relaxed);
 
         let Some((group, bytes)) = sizes.into_iter().max_by_key(|(_, bytes)| *bytes) else {
             return;
         };
-        if !is_due(reading, bytes) {
+        if !is_due(reading, bytes, total) {
             return;
         }
 
@@ -202,8 +203,13 @@ impl CommandWatch {
     }
 }
 
-/// Whether the largest command, which holds `bytes`, must be killed.
-fn is_due(reading: MemoryReading, bytes: u64) -> bool {
+/// Whether the largest command, which holds `bytes` of the `total` of all, must be killed.
+fn is_due(reading: MemoryReading, bytes: u64, total: u64) -> bool {
+    // Other programs hold the memory, so a kill would not help.
+    if reading.used.saturating_sub(reading.own + total) > reading.limit / 2 {
+        return false;
+    }
+
     let is_small = bytes < reading.mark(SMALL_COMMAND);
     reading.used >= reading.mark(if is_small { SMALL_KILL_MARK } else { KILL_MARK })
 }
@@ -230,12 +236,13 @@ mod tests {
 
     #[test]
     fn a_small_command_survives_keys_that_have_filled_the_memory() {
-        let reading = |used| MemoryReading { limit: 100_000, used, own: 0 };
+        let reading = |used| MemoryReading { limit: 100_000, used, own: 50_000 };
 
-        assert!(!is_due(reading(94_000), 50_000));
-        assert!(is_due(reading(95_000), 3_000));
-        assert!(!is_due(reading(96_000), 1_000));
-        assert!(is_due(reading(98_000), 1_000));
+        assert!(!is_due(reading(94_000), 40_000, 40_000));
+        assert!(is_due(reading(95_000), 6_000, 6_000));
+        assert!(!is_due(reading(97_000), 2_000, 2_000));
+        assert!(is_due(reading(98_000), 1_000, 1_000));
+        assert!(!is_due(MemoryReading { own: 0, ..reading(99_000) }, 6_000, 6_000));
     }
 
     #[test]

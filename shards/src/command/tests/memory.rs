@@ -151,10 +151,20 @@ fn the_ceiling_refuses_writes_and_evicts_nothing() {
 }
 
 #[test]
+fn an_evicting_cache_goes_on_below_a_ceiling_close_to_maxmemory() {
+    let mut client = limited(4, EvictionPolicy::AllKeysLru);
+    client.shard.memory_ceiling = 3_500_000;
+    let value = "v".repeat(1_000);
+
+    (0..6_000).for_each(|n| assert_eq!(client.run_line(&format!("SET k{n} {value}")), "+OK"));
+    assert!(client.shard.memory_used() < 3_600_000);
+}
+
+#[test]
 fn a_script_that_has_added_much_needs_room_for_all_of_it() {
     let mut client = limited(0, EvictionPolicy::NoEviction);
     let fill = "EVAL redis.call('set',ARGV[1],('x'):rep(1e6)) 0";
-    client.shard.memory_ceiling = client.shard.memory_used() as u64 + 2_600_000;
+    client.shard.memory_ceiling = client.shard.memory_used() as u64 + 2_200_000;
 
     for key in ["a", "b"] {
         assert!(!client.run_line(&format!("{fill} {key}")).starts_with('-'));
