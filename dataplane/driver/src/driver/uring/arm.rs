@@ -73,7 +73,7 @@ impl Uring {
                 }
                 (mode, _) => single(GROUP, mode.max_receive_bytes()),
             };
-            (conn.receive_op, conn.direct.is_declined) = (op, false);
+            conn.receive_op = op;
             self.in_flight += 1;
             self.push(entry, Op::Receive, key);
         }

@@ -131,6 +131,8 @@ impl Uring {
         if conn.receive_op == ReceiveOp::Poll {
             return self.readable(key, error_of(cqe.result()), events);
         }
+        // A receive without a buffer is repeated. Another poll would cost its place in the queue.
+        conn.direct.is_declined &= error_of(cqe.result()) == Some(Errno::NOBUFS);
         let (closing, leaving) = (conn.closing, conn.closing || conn.detaching);
         match (error_of(cqe.result()), buffer) {
             _ if closing => {}
