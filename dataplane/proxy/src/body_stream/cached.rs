@@ -31,7 +31,12 @@ pub(super) fn cached_step(
     loop {
         let piece = match reader.next(budget) {
             Piece::Data(piece) => piece,
-            Piece::Pending => return Ok(Step::Blocked),
+            Piece::Pending => {
+                if reader.has_fill_advanced() {
+                    out.exchange.deadlines.last_progress = out.now.mono;
+                }
+                return Ok(Step::Blocked);
+            }
             Piece::End => return Ok(Step::Finished),
             Piece::Truncated => return Err(ProxyError::Truncated),
         };

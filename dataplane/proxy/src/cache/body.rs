@@ -126,6 +126,11 @@ impl Progress {
             .or_else(|| (self.phase() == Phase::Complete).then(|| self.written.load(Relaxed)))
     }
 
+    /// The number of bytes that have arrived.
+    pub(super) fn written(&self) -> u64 {
+        self.written.load(Relaxed)
+    }
+
     pub(super) fn is_oversized(&self) -> bool {
         self.is_oversized.load(Relaxed)
     }

@@ -50,6 +50,8 @@ pub(crate) struct CachedBodyReader {
 struct Follower {
     progress: Arc<Progress>,
     offset: u64,
+    /// The length of the body at the last [`CachedBodyReader::has_fill_advanced`].
+    seen: u64,
 }
 
 /// The compressed copy of a body, recorded while the body is first sent compressed.
@@ -117,7 +119,7 @@ impl Entry {
             // The backend of an unstored body pauses only once it is ahead of the range.
             let offset = range.as_ref().map_or(0, |range| range.start);
             progress.report_offset(offset);
-            Follower { progress: progress.clone(), offset }
+            Follower { progress: progress.clone(), offset, seen: 0 }
         });
         let range = range.or_else(|| progress.len().map(|len| 0..len));
         let (at, left) = range.map_or((0, None), |it| (it.start as usize, Some(it.end - it.start)));
@@ -156,6 +158,14 @@ impl CachedBodyReader {
         self.follower.as_ref().map(|follower| &follower.progress)
     }
 
+    /// Whether the backend has sent more since the last call, even if only bytes before a range.
+    pub(crate) fn has_fill_advanced(&mut self) -> bool {
+        let Some(follower) = &mut self.follower else { return false };
+        let written = follower.progress.written();
+
+        std::mem::replace(&mut follower.seen, written) < written
+    }
+
     pub(super) fn is_left_behind(&self) -> bool {
         self.follower.as_ref().is_some_and(|it| it.progress.has_left_behind(it.offset))
     }
@@ -183,7 +193,7 @@ impl CachedBodyReader {
         }
         self.at += len;
         self.left = self.left.map(|left| left - len as u64);
-        if let Some(Follower { progress, offset }) = &mut self.follower {
+        if let Some(Follower { progress, offset, .. }) = &mut self.follower {
             *offset += len as u64;
             progress.report_offset(*offset);
         }
