@@ -7,7 +7,7 @@
 
 mod acme;
 mod certificate;
-mod chain_depth;
+mod clients;
 mod distinguished_name;
 mod identity;
 mod key_exchange;
@@ -28,7 +28,7 @@ use rustls::ClientConfig;
 use rustls::client::Resumption;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::pki_types::ServerName;
-use rustls::server::{NoServerSessionStorage, ProducesTickets, WebPkiClientVerifier};
+use rustls::server::{NoServerSessionStorage, ProducesTickets};
 use rustls::sign::SingleCertAndKey;
 pub use rustls::{RootCertStore, ServerConfig};
 pub use unverified::any_certificate;
@@ -38,7 +38,8 @@ pub(crate) use acme::ACME_PROTOCOL;
 pub use acme::AlpnChallenges;
 use certificate::certificates;
 pub use certificate::{Validity, normalize_pem};
-use chain_depth::DepthLimit;
+pub use clients::ClientAuthorities;
+use clients::ClientVerifier;
 pub use distinguished_name::DistinguishedNames;
 pub use identity::{Certificates, Identity, IdentityError};
 pub use key_exchange::ServerConfigs;
@@ -135,7 +136,7 @@ pub struct ServerOptions {
     /// Server certificates, selected by SNI.
     pub certificates: Certificates,
     /// The CAs for client certificates. `None` disables client authentication.
-    pub clients: Option<Arc<RootCertStore>>,
+    pub clients: Option<Arc<ClientAuthorities>>,
     /// Whether a client certificate is requested but optional.
     pub is_client_auth_optional: bool,
     /// The application protocol.
@@ -158,7 +159,7 @@ pub struct HostOptions {
     /// The ID that connections with these settings report.
     pub id: ClientAuthId,
     /// The CAs for client certificates.
-    pub clients: Arc<RootCertStore>,
+    pub clients: Arc<ClientAuthorities>,
     /// Whether a client certificate is requested but optional.
     pub is_client_auth_optional: bool,
     /// Maximum number of intermediate certificates in a client's chain, if there is one.
@@ -213,7 +214,7 @@ fn wrong(error: &dyn fmt::Display) -> String {
 
 fn build_configs(
     certificates: &Arc<Certificates>,
-    clients: Option<Arc<RootCertStore>>,
+    clients: Option<Arc<ClientAuthorities>>,
     is_client_auth_optional: bool,
     max_intermediates: Option<u8>,
     within: InnerProtocol,
@@ -223,23 +224,19 @@ fn build_configs(
     ServerConfigs::new(&groups, within == InnerProtocol::Relayed, |groups| {
         let mut provider = (*provider()).clone();
         provider.kx_groups.retain(|group| groups.contains(&group.name()));
-        let provider = Arc::new(provider);
-        let builder = ServerConfig::builder_with_provider(provider.clone())
+        let builder = ServerConfig::builder_with_provider(Arc::new(provider))
             .with_safe_default_protocol_versions()
             .map_err(|error| wrong(&error))?;
         let builder = match &clients {
             None => builder.with_no_client_auth(),
-            Some(roots) => {
-                let roots = roots.clone();
-                let mut verifier = WebPkiClientVerifier::builder_with_provider(roots, provider);
-                if is_client_auth_optional {
-                    verifier = verifier.allow_unauthenticated();
-                }
-                let mut verifier = verifier.build().map_err(|error| wrong(&error))?;
-                if let Some(max_intermediates) = max_intermediates {
-                    verifier = Arc::new(DepthLimit { inner: verifier, max_intermediates });
-                }
-                builder.with_client_cert_verifier(verifier)
+            Some(clients) => {
+                let verifier = ClientVerifier::new(
+                    clients.clone(),
+                    is_client_auth_optional,
+                    max_intermediates,
+                );
+                let verifier = verifier.map_err(|error| wrong(&error))?;
+                builder.with_client_cert_verifier(Arc::new(verifier))
             }
         };
         let mut config = builder.with_cert_resolver(certificates.clone());
@@ -250,7 +247,7 @@ fn build_configs(
         // Only stateless tickets, so that any shard can resume a session.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.ticketer = match clients {
-            Some(_) => Arc::new(ExpiringTickets(tickets.0.clone())),
+            Some(_) => Arc::new(ExpiringTickets::new(tickets, clients.clone())),
             None => tickets.0.clone(),
         };
         config.send_tls13_tickets = 1;

@@ -51,7 +51,7 @@ const LATE_LABELS: &[(&str, &str)] = &[
     ("corelane_job_failures_total", "`job_name`"),
     (
         "corelane_certificate_expiry_timestamp_seconds",
-        "`certificate`: a file, a Secret, `ca:cluster` or `ca:workload`",
+        "`certificate`: a file, a Secret, `client-ca`, `client-ca:HOST`, `client-ca:port-N`, `ca:cluster` or `ca:workload`",
     ),
     ("corelane_http_errors_total", "`cause`, `status`: see [errors](errors.md)"),
     (

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use support::certificates::{Authority, Certificate};
-use support::http_node::{configured, flags, manifests, reload};
+use support::http_node::{configured, counter, flags, manifests, reload};
 use support::http_server::Upstream;
 use support::peer::free_address;
 use support::{Node, Options, eventually, tools};
@@ -149,4 +149,31 @@ fn a_chain_in_the_wrong_order_is_named() {
     let args: Vec<&str> = flags.iter().map(String::as_str).collect();
     let line = support::rejection::refused(&mut support::rejection::serve("epoll", &args));
     assert!(line.contains("certificate 2 of the file") && line.contains("first"), "{line}");
+}
+
+#[test]
+#[ignore = "ci: needs openssl"]
+fn the_clients_of_an_expired_ca_are_refused() {
+    let current = Authority::new();
+    let expired = Authority::new();
+    let upstream = Upstream::start();
+    current.issue("client", "client");
+    expired.issue("client", "client");
+
+    let mut openssl = Command::new("openssl");
+    openssl.current_dir(&expired.dir.0);
+    openssl.args("x509 -in ca.crt -signkey ca.key -days -1".split(' '));
+    let bundle =
+        tools::must(&mut openssl, LIMIT) + &fs::read_to_string(current.file()).expect("PEM");
+    let bundle = current.dir.write("bundle.crt", &bundle).display().to_string();
+
+    let node =
+        start(&[&current.issue("node", "localhost")], &["--tls-client-ca", &bundle], &upstream);
+    for (authority, is_served) in [(&current, true), (&expired, false)] {
+        let output = s_client(authority, port(&node, "https"), "-cert client.crt -key client.key");
+        assert_eq!(output.contains(" 200 "), is_served, "{output}");
+    }
+
+    let name = "corelane_certificate_expiry_timestamp_seconds";
+    assert!(counter(&node, name, &["\"client-ca\""]) > 0);
 }

@@ -64,7 +64,7 @@ pub(super) fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, S
 pub(super) mod tests {
     use super::*;
 
-    const PEM: &str = include_str!("../driver/tls/tests/localhost.crt");
+    pub(in crate::tls) const PEM: &str = include_str!("../driver/tls/tests/localhost.crt");
 
     pub(in crate::tls) fn localhost() -> (CertificateDer<'static>, Validity) {
         let der = certificates(PEM.as_bytes()).unwrap().remove(0);

@@ -142,20 +142,16 @@ fn only_protocol<'a>(hello: &ClientHello<'a>) -> Option<&'a [u8]> {
 
 #[cfg(test)]
 mod tests {
-    use rustls::RootCertStore;
-    use rustls::pki_types::CertificateDer;
-
     use super::*;
-    use crate::tls::certificate::tests::localhost;
+    use crate::tls::certificate::tests::PEM;
     use crate::tls::{
-        Certificates, HostOptions, InnerProtocol, ServerOptions, Tickets, server_config_with_hosts,
+        Certificates, ClientAuthorities, HostOptions, InnerProtocol, ServerOptions, Tickets,
+        server_config_with_hosts,
     };
 
     /// A port on which `*.a.test` has a client CA, except for `open.a.test`.
     fn port(has_own_ca: bool) -> Arc<ServerConfigs> {
-        let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from(&localhost().0[..])).unwrap();
-        let roots = Arc::new(roots);
+        let roots = ClientAuthorities::from_pem(PEM.as_bytes()).unwrap();
 
         let wildcard = HostOptions {
             id: ClientAuthId(1),

@@ -102,7 +102,7 @@ pub fn mesh_server_config(
     }
     // New ticket keys, so that no session outlives the trust that admitted it.
     config.session_storage = Arc::new(NoServerSessionStorage {});
-    config.ticketer = Arc::new(ExpiringTickets(Tickets::new().map_err(failed)?.0));
+    config.ticketer = Arc::new(ExpiringTickets::new(&Tickets::new().map_err(failed)?, None));
     config.send_tls13_tickets = 1;
     let is_relayed = within == InnerProtocol::Relayed;
     Ok(Arc::new(ServerConfigs::new(&[], is_relayed, |_| Ok(config.clone())).map_err(failed)?))

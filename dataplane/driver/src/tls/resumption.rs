@@ -18,27 +18,58 @@ use rustls::pki_types::{ServerName, UnixTime};
 use rustls::server::ProducesTickets;
 
 use super::certificate::Validity;
+use super::{ClientAuthorities, Tickets};
 
-/// A ticketer that rejects session tickets whose client certificate has expired.
+/// Seconds for which resumption stays disabled after a certificate expires. Handshakes that began
+/// earlier may still deliver tickets.
+const QUARANTINE_SECONDS: u64 = 60;
+
+/// A ticketer that rejects session tickets whose client certificate has expired, or that are older
+/// than the expiry of any client CA.
 #[derive(Debug)]
-pub(super) struct ExpiringTickets(pub(super) Arc<dyn ProducesTickets>);
+pub(super) struct ExpiringTickets {
+    inner: Arc<dyn ProducesTickets>,
+    authorities: Option<Arc<ClientAuthorities>>,
+}
+
+impl ExpiringTickets {
+    pub(super) fn new(tickets: &Tickets, authorities: Option<Arc<ClientAuthorities>>) -> Self {
+        Self { inner: tickets.0.clone(), authorities }
+    }
+
+    fn encrypt_at(&self, session: &[u8], now: u64) -> Option<Vec<u8>> {
+        let since = now.saturating_sub(QUARANTINE_SECONDS);
+        let valid_until =
+            self.authorities.as_ref().map_or(u64::MAX, |it| it.first_expiry_from(since));
+
+        self.inner.encrypt(&[session, &valid_until.to_be_bytes()].concat())
+    }
+
+    fn decrypt_at(&self, ticket: &[u8], now: u64) -> Option<Vec<u8>> {
+        let plain = self.inner.decrypt(ticket)?;
+        let (session, valid_until) = plain.split_last_chunk()?;
+
+        let is_valid =
+            now <= u64::from_be_bytes(*valid_until) && !has_expired_certificate(session, now);
+        is_valid.then(|| session.to_vec())
+    }
+}
 
 impl ProducesTickets for ExpiringTickets {
     fn enabled(&self) -> bool {
-        self.0.enabled()
+        self.inner.enabled()
     }
 
     fn lifetime(&self) -> u32 {
-        self.0.lifetime()
+        self.inner.lifetime()
     }
 
     fn encrypt(&self, session: &[u8]) -> Option<Vec<u8>> {
-        self.0.encrypt(session)
+        self.encrypt_at(session, UnixTime::now().as_secs())
     }
 
     fn decrypt(&self, ticket: &[u8]) -> Option<Vec<u8>> {
-        let now = UnixTime::now().as_secs();
-        self.0.decrypt(ticket).filter(|session| !has_expired_certificate(session, now))
+        self.decrypt_at(ticket, UnixTime::now().as_secs())
     }
 }
 
@@ -66,9 +97,6 @@ struct SessionCache {
 
 /// Capacity of the session cache; the same as the default of rustls.
 const CACHED_SESSIONS: usize = 256;
-/// Seconds for which resumption stays disabled after a certificate expires. Handshakes that began
-/// earlier may still deliver tickets.
-const QUARANTINE_SECONDS: u64 = 60;
 
 impl BackendSessions {
     pub(super) fn new() -> Self {
@@ -137,7 +165,20 @@ impl ClientSessionStore for BackendSessions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tls::certificate::tests::localhost;
+    use crate::tls::certificate::tests::{PEM, localhost};
+
+    #[test]
+    fn a_session_ends_with_any_client_ca() {
+        let authorities = ClientAuthorities::from_pem(PEM.as_bytes()).unwrap();
+        let expiry = authorities.expiry();
+        let tickets = ExpiringTickets::new(&Tickets::new().unwrap(), Some(authorities));
+        let resume = |issued, now| tickets.decrypt_at(&tickets.encrypt_at(b"s", issued)?, now);
+
+        assert_eq!(resume(expiry - 9, expiry), Some(b"s".to_vec()));
+        assert_eq!(resume(expiry - 9, expiry + 1), None);
+        assert_eq!(resume(expiry + 1, expiry + 2), None);
+        assert_eq!(resume(expiry + 99, expiry + 100), Some(b"s".to_vec()));
+    }
 
     #[test]
     fn a_session_ends_with_its_certificate() {

@@ -33,7 +33,7 @@ pub(super) struct WatchedCertificate {
 }
 
 /// The client CAs, as PEM and parsed.
-type Authorities = (Vec<u8>, Arc<tls::RootCertStore>);
+type Authorities = (Vec<u8>, Arc<tls::ClientAuthorities>);
 
 /// The certificates and client CAs from the `--tls-*` flags.
 #[derive(Clone)]
@@ -163,7 +163,7 @@ impl Files {
     fn authorities(&self, contents: &FileContents) -> Result<Option<Authorities>, String> {
         let clients = contents.clients.as_ref().map(|pem| {
             let path = self.clients.as_deref().unwrap_or(Path::new(""));
-            let roots = tls::authorities(pem);
+            let roots = tls::ClientAuthorities::from_pem(pem);
             let roots =
                 roots.map_err(|reason| format!("--tls-client-ca {}: {reason}", path.display()));
             roots.map(|roots| (pem.clone(), roots))
@@ -177,6 +177,11 @@ impl NodeCertificate {
     /// use.
     pub(super) fn expiry(&self, place: usize) -> u64 {
         self.identities[place].as_ref().map_or(0, |identity| identity.chain_expiry())
+    }
+
+    /// When the first CA of `--tls-client-ca` expires.
+    pub(super) fn client_ca_expiry(&self) -> Option<u64> {
+        self.clients.as_ref().map(|(_, authorities)| authorities.expiry())
     }
 
     fn has_clients(&self, contents: &FileContents) -> bool {

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use documents::compile::{ClientCa, HostClientAuth};
-use driver::tls::{self, HostOptions, Tickets};
+use driver::tls::{ClientAuthorities, HostOptions, Tickets};
 use routing::config::access::ClientAuthId;
 
 /// The hosts that have their own settings for client certificates.
@@ -40,10 +40,15 @@ impl HostClients {
         Ok(all)
     }
 
+    /// Each host that has client CAs, with their PEM.
+    pub(super) fn bundles(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.hosts.iter().filter_map(|host| Some((&*host.hostname, &*host.ca.as_ref()?.pem)))
+    }
+
     fn options(&self, ca: &ClientCa) -> Result<HostOptions, String> {
         Ok(HostOptions {
             id: ca.id,
-            clients: tls::authorities(ca.pem.as_bytes())?,
+            clients: ClientAuthorities::from_pem(ca.pem.as_bytes())?,
             is_client_auth_optional: ca.is_optional,
             max_intermediates: ca.max_intermediates,
             tickets: self.tickets[&ca.id].clone(),

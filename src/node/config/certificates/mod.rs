@@ -17,7 +17,8 @@ use documents::resources::model::CertificateFiles;
 use documents::resources::{Diagnostic, SourceLocation};
 use documents::{CertificateSource, ListenerCertificate};
 use driver::tls::{
-    self, Certificates, Identity, IdentityError, InnerProtocol, ServerOptions, Tickets, TlsConfigs,
+    self, Certificates, ClientAuthorities, Identity, IdentityError, InnerProtocol, ServerOptions,
+    Tickets, TlsConfigs,
 };
 use proxy::path_policy::PathPolicy;
 use routing::config::Protocol;
@@ -209,7 +210,23 @@ impl CertificateStore {
         let mut expiries = BTreeMap::new();
         expiries.extend(flags.chain(configured).chain(in_use));
         expiries.extend(self.issued.iter().flat_map(IssuedCertificates::expiries));
+        expiries.extend(self.client_ca_expiries());
         expiries
+    }
+
+    /// The name of each bundle of client CAs, with the first expiry in it.
+    fn client_ca_expiries(&self) -> impl Iterator<Item = (String, u64)> {
+        let of_ports = self.gateways.iter().filter_map(|(number, port)| {
+            Some((format!("client-ca:port-{number}"), port.clients.as_deref()?))
+        });
+        let of_hosts =
+            self.host_clients.bundles().map(|(host, pem)| (format!("client-ca:{host}"), pem));
+        let of_documents = of_ports.chain(of_hosts).map(|(name, pem)| {
+            (name, ClientAuthorities::from_pem(pem.as_bytes()).map_or(0, |it| it.expiry()))
+        });
+
+        let of_flag = self.node.as_ref().and_then(NodeCertificate::client_ca_expiry);
+        of_documents.chain(of_flag.map(|expiry| ("client-ca".to_owned(), expiry)))
     }
 
     /// Returns an error message for each certificate that cannot be served to clients.
@@ -281,7 +298,8 @@ impl CertificateStore {
             }
             let tickets = self.gateway_tickets.get(&port.clients).cloned();
             let tickets = tickets.map_or_else(Tickets::new, Ok)?;
-            let clients = port.clients.as_ref().map(|pem| tls::authorities(pem.as_bytes()));
+            let clients =
+                port.clients.as_ref().map(|pem| ClientAuthorities::from_pem(pem.as_bytes()));
             let options = ServerOptions {
                 certificates,
                 clients: clients.transpose()?,

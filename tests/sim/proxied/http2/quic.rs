@@ -13,8 +13,8 @@ use dataplane::publish::publication;
 use driver::DatagramPath;
 use driver::quic::{Clock, QuicPort, Succession};
 use driver::tls::{
-    Certificates, HostOptions, Identity, InnerProtocol, ServerOptions, Tickets, TlsConfigs,
-    authorities, server_config_with_hosts,
+    Certificates, ClientAuthorities, HostOptions, Identity, InnerProtocol, ServerOptions, Tickets,
+    TlsConfigs, authorities, server_config_with_hosts,
 };
 use proxy::EndpointRegistry;
 use quinn_proto::crypto::rustls::QuicClientConfig;
@@ -53,7 +53,7 @@ pub(super) enum ClientCas {
 
 /// Replaces the TLS settings of a node.
 pub(super) fn set_client_cas(scene: &mut Scene, cas: ClientCas) {
-    let clients = authorities(CERTIFICATE).unwrap();
+    let clients = ClientAuthorities::from_pem(CERTIFICATE).unwrap();
     let mut hosts = HashMap::new();
     if cas == ClientCas::OnHost {
         let host = HostOptions {

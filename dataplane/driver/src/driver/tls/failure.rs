@@ -81,6 +81,16 @@ pub(super) fn described(error: &Error) -> String {
              `openssl x509 -req` makes one with -extfile FILE"
                 .into()
         }
+        error if format!("{error:?}").contains("UnsupportedCriticalExtension") => {
+            "a certificate in the peer's chain has an unsupported critical extension, such as \
+             certificatePolicies or policyConstraints; if it is a CA, add it to the trusted ones"
+                .into()
+        }
+        error if format!("{error:?}").contains("NameConstraintViolation") => {
+            "the peer's certificate violates a name constraint of its CA, or that CA constrains \
+             directory names, which is not supported"
+                .into()
+        }
         // Show the verifier's own message, which rustls omits.
         Error::InvalidCertificate(CertificateError::Other(OtherError(reason))) => {
             format!("invalid peer certificate: {reason}")
