@@ -160,9 +160,8 @@ impl<'s> ProtectedHosts<'s> {
 
         let passes_certificate =
             settings.passes_certificate || own.is_some_and(|own| own.passes_certificate);
-        let filters = rule.filters.get_or_insert_default();
-        filters.list.insert(0, Filter::HeaderTemplate(headers(passes_certificate)));
-        filters.access.push(Access {
+        set_headers(rule, headers(passes_certificate));
+        rule.filters.get_or_insert_default().access.push(Access {
             policy: id.to_string(),
             allows_others: true,
             is_before_authentication: true,
@@ -197,8 +196,7 @@ impl<'s> ProtectedHosts<'s> {
 
         let names = HEADERS.iter().flat_map(|(name, _)| spellings(name));
         let request = names.map(|name| (name, Template::default())).collect();
-        let headers = HeaderTemplate { request, ..HeaderTemplate::default() };
-        rule.filters.get_or_insert_default().list.insert(0, Filter::HeaderTemplate(headers));
+        set_headers(rule, HeaderTemplate { request, ..HeaderTemplate::default() });
     }
 
     /// The TLS settings by server name. Other hosts are exempt from those of a wildcard.
@@ -268,6 +266,16 @@ fn conflict(host: Option<&str>) -> Problem {
         None => "paths without a host cannot have a client CA".into(),
     };
     Problem::new("AccessDenied", format!("{SECRET_KEY}: {reason}; these requests get 403"))
+}
+
+/// Sets request headers for the backend of a rule, and for its `auth-url`, which precedes all filters.
+fn set_headers(rule: &mut Rule, headers: HeaderTemplate) {
+    let filters = rule.filters.get_or_insert_default();
+    for forward in filters.auth.iter_mut().filter_map(|auth| auth.forward.as_mut()) {
+        forward.request_headers.extend_from_slice(&headers.request);
+    }
+
+    filters.list.insert(0, Filter::HeaderTemplate(headers));
 }
 
 /// The request headers about the certificate. An empty value removes the client's own header.

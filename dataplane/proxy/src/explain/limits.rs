@@ -110,9 +110,14 @@ impl Walk<'_> {
         let auth = served.rule_plans[rule.0 as usize].filters.as_ref().map(|plan| &plan.auth);
         if let Some(auth) = auth
             && auth.exempts(self.head.method, self.request.head, &self.fields)
-            && depends_on_caller((limit, plan), auth, &source, &self.fields)
         {
-            return (true, "does not apply to a preflight, since it depends on the caller".into());
+            if plan.is_some_and(|plan| plan.exempts_preflights()) {
+                return (true, "does not apply to a preflight".into());
+            }
+            if depends_on_caller((limit, plan), auth, &source, &self.fields) {
+                let text = "does not apply to a preflight, since it depends on the caller";
+                return (true, text.into());
+            }
         }
         let uses_consumer = limit.keys().any(|part| matches!(part, KeyPart::Consumer))
             || plan.is_some_and(|plan| plan.names_consumers());

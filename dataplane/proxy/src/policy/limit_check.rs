@@ -224,7 +224,8 @@ fn cost_of(cx: &PhaseContext<'_>, id: LimitId, target: RequestTarget<'_>) -> Opt
     let Incoming { bytes, head, .. } = cx.routed.incoming;
     if let Some(auth) = cx.plan().map(|plan| &plan.auth)
         && auth.exempts(head.method, bytes, fields)
-        && depends_on_caller((limit, plan), auth, &source(), fields)
+        && (plan.is_some_and(|plan| plan.exempts_preflights())
+            || depends_on_caller((limit, plan), auth, &source(), fields))
     {
         return None;
     }

@@ -27,6 +27,7 @@ pub(crate) struct LimitPlan {
     /// their responses.
     pub(crate) late_charge: Option<Arc<ChargeSource>>,
     is_before_authentication: bool,
+    exempts_preflights: bool,
 }
 
 impl From<Plan> for LimitPlan {
@@ -37,6 +38,7 @@ impl From<Plan> for LimitPlan {
             method_costs: plan.method_costs,
             late_charge: plan.late_charge.map(source),
             is_before_authentication: plan.is_before_authentication,
+            exempts_preflights: plan.exempts_preflights,
         }
     }
 }
@@ -49,6 +51,11 @@ impl ActiveConfig {
 }
 
 impl LimitPlan {
+    /// Whether the limit never counts a CORS preflight that a filter answers.
+    pub(crate) fn exempts_preflights(&self) -> bool {
+        self.exempts_preflights
+    }
+
     /// The first `when` condition of the rate limit that a request does not meet. `None` if the
     /// limit applies.
     pub(crate) fn unmet_condition(

@@ -107,6 +107,8 @@ pub struct Plan {
     pub default_late_charge: Option<u32>,
     /// Whether the limit applies before the AuthPolicies (`beforeAuthentication`).
     pub is_before_authentication: bool,
+    /// Whether the CORS preflights that a filter answers are not counted, as for an Ingress.
+    pub exempts_preflights: bool,
 }
 
 /// A condition that a request must meet for a rate limit to apply: one entry of `when` in the

@@ -35,6 +35,7 @@ pub(super) fn read(path: &str, node: &Node, namespace: &str, reader: &mut ModelR
         late_charge: field.or(text("header").map(|name| LateCharge::Header(name.into()))),
         default_late_charge: default_charge.map(|tokens| tokens.value),
         is_before_authentication: is_true(node, "beforeAuthentication"),
+        exempts_preflights: false,
     }
 }
 

@@ -22,6 +22,9 @@ const MAX_RATE: u32 = 10_000_000;
 /// The same as in a RateLimitPolicy.
 const MAX_CONNECTIONS: u32 = 10_000;
 const MINUTE: Nanos = Nanos(60 * Nanos::SECOND.0);
+/// The time after which a request stops counting for `limit-connections`. nginx has none, so it
+/// exceeds any download or stream.
+const MAX_SLOT_TIME: Nanos = Nanos(30 * 24 * 60 * MINUTE.0);
 
 /// A malformed `limit-` annotation.
 #[derive(Debug, thiserror::Error)]
@@ -58,7 +61,12 @@ fn limits(id: &Id, annotations: &Annotations<'_>) -> Result<Vec<Limit>, LimitErr
     let options = LimitOptions {
         // In nginx, a request that one rate rejects does not count for the other.
         is_all_or_nothing: per_second.is_some() && per_minute.is_some(),
-        plan: Plan { conditions, is_before_authentication: true, ..Plan::default() },
+        plan: Plan {
+            conditions,
+            is_before_authentication: true,
+            exempts_preflights: true,
+            ..Plan::default()
+        },
         ..LimitOptions::default()
     };
     let limit = |name: &str, rate: u32, period: Nanos, burst: u32| Limit {
@@ -76,7 +84,7 @@ fn limits(id: &Id, annotations: &Annotations<'_>) -> Result<Vec<Limit>, LimitErr
     all.extend(per_second.map(|rate| limit(RPS, rate, Nanos::SECOND, rate * multiplier + 1)));
     all.extend(per_minute.map(|rate| limit(RPM, rate, MINUTE, rate * multiplier + 1)));
     if let Some(max) = connections {
-        let mut concurrency = limit(CONNECTIONS, max, MINUTE, max);
+        let mut concurrency = limit(CONNECTIONS, max, MAX_SLOT_TIME, max);
         concurrency.options.algorithm = Algorithm::Concurrency;
         concurrency.options.is_all_or_nothing = false;
         all.push(concurrency);
