@@ -39,7 +39,7 @@ impl Walk<'_> {
 
         let target = RequestTarget::parse(&run.state.fastcgi.application_target);
         if !target.path.is_empty() {
-            self.judge_paths((run.port, run.rule), PathSource::Client, |paths, check| {
+            self.judge_paths((run.port, run.rule), PathSource::Application, |paths, check| {
                 paths.of_application_path(target.path, &mut Vec::new(), check)
             })?;
             self.check_new_limits(run.rule, target)?;

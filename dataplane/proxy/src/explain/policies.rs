@@ -7,16 +7,30 @@ use super::Walk;
 use crate::ProxyError;
 use crate::auth::{Attempt, AuthPlan, Method, Outcome, Rejection};
 use crate::decoded_path::PathForm;
-use crate::policy::judged_paths::{JudgedPath, JudgedPaths};
+use crate::policy::judged_paths::{Author, GuardDecision, JudgedPath, JudgedPaths};
 
 pub(super) const DEPENDS_ON_CONSUMER: &str =
     "depends on the consumer that the service names; the rest assumes that it passes";
 
 /// Where a path that the policies judge comes from.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 pub(super) enum PathSource {
     Client,
-    Rewrite { is_literal: bool },
+    /// A FastCGI application routes the request by the path.
+    Application,
+    Rewrite {
+        is_literal: bool,
+    },
+}
+
+impl PathSource {
+    fn author(self) -> Author {
+        match self {
+            Self::Client => Author::Client,
+            Self::Application => Author::Filter,
+            Self::Rewrite { is_literal } => Author::of_rewrite(is_literal),
+        }
+    }
 }
 
 type PathCheck<'c> = dyn FnMut(JudgedPath<'_>) -> Result<(), ProxyError> + 'c;
@@ -173,20 +187,23 @@ impl Walk<'_> {
         let (served, request, headers) = (self.served, self.query, self.headers());
         let (paths, mut denial) =
             (JudgedPaths { served, port, rule, request, headers }, String::new());
-        let is_rewritten = source != PathSource::Client;
+        let is_rewritten = matches!(source, PathSource::Rewrite { .. });
+        let author = source.author();
+
         let mut guarded = None;
         let result = list(&paths, &mut |judged| {
-            let is_guarded = served.evaded_guards(&judged, rule).next().is_some();
-            let is_hidden =
-                source != PathSource::Rewrite { is_literal: true } && served.hides(&judged, rule);
+            let evaded = served.evaded_guards(&judged, rule).next();
+            let decision = evaded.map(|_| author.guard_decision(&judged));
+            let is_hidden = author != Author::Configuration && served.hides(&judged, rule);
+
             let (error, reason) = match self.denial_of(rule, judged) {
                 _ if is_hidden => (ProxyError::NoPath, "its rule is internal".into()),
                 Some(reason) => (ProxyError::Denied, reason),
-                None if is_guarded && !is_rewritten && !judged.is_derived => {
+                None if decision == Some(GuardDecision::Deny) => {
                     (ProxyError::Denied, "a filter of its rule can deny it".into())
                 }
                 None => {
-                    if is_guarded && source != (PathSource::Rewrite { is_literal: true }) {
+                    if decision == Some(GuardDecision::Ask) {
                         guarded.get_or_insert_with(|| judged.path.escape_ascii().to_string());
                     }
                     return Ok(());

@@ -11,7 +11,7 @@ use routing::config::RuleId;
 use routing::config::access::Caller;
 use routing::identity::ANONYMOUS;
 
-use super::judged_paths::{JudgedPath, JudgedPaths, Scope};
+use super::judged_paths::{Author, GuardDecision, JudgedPath, JudgedPaths, Scope};
 use crate::ActiveConfig;
 use crate::auth::Authentication;
 use crate::error::ProxyError;
@@ -34,28 +34,11 @@ pub(crate) struct AccessCheck<'c, 'a> {
     matching: CommandMatch,
 }
 
-/// Who has chosen the paths that are being judged. This decides how the guards of other rules count.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Author {
-    /// The client has spelled the path so that it misses the guarded rule. It is denied.
-    Client,
-    /// A filter has built the path from the client's. The guards are asked about it.
-    Filter,
-    /// The path is a fixed text of the configuration, which needs no guard's consent.
-    Configuration,
-}
-
 /// A path that a guard of another rule has yet to allow.
 struct GuardedPath {
     rule: RuleId,
     guard: GuardId,
     path: Vec<u8>,
-}
-
-impl Author {
-    fn of_rewrite(is_literal: bool) -> Self {
-        if is_literal { Self::Configuration } else { Self::Filter }
-    }
 }
 
 /// Applies the policies of one rule to one path.
@@ -201,12 +184,10 @@ impl Enforcer<'_> {
 
         let evaded = self.served.evaded_guards(&judged, self.routed.rule);
         for guard in evaded.filter(|guard| !is_passed(guard)) {
-            match self.author {
-                Author::Configuration => {}
-                // The request's first rule has judged this spelling.
-                Author::Client if judged.is_derived => {}
-                Author::Client => return Err(ProxyError::Denied),
-                Author::Filter => {
+            match self.author.guard_decision(&judged) {
+                GuardDecision::Exempt => {}
+                GuardDecision::Deny => return Err(ProxyError::Denied),
+                GuardDecision::Ask => {
                     let path = judged.path.to_vec();
                     self.guarded.push(GuardedPath { rule: judged.rule, guard, path });
                 }

@@ -1,7 +1,7 @@
 //! Lists the paths under which the policies judge a request, each with the rule whose policies
 //! apply: the path itself, and its aliases, which may belong to other rules.
 //!
-//! It decides nothing. The proxy and `corelane explain request` both pass their own check.
+//! It runs no policy. The proxy and `corelane explain request` both pass their own check.
 
 #![forbid(unsafe_code)]
 
@@ -35,6 +35,42 @@ pub(crate) struct JudgedPath<'p> {
     /// Whether the configuration, and not the client, has led the request to this path and rule.
     /// `clientPathOnly` exempts such paths.
     pub(crate) is_derived: bool,
+}
+
+/// Who has chosen the paths that are being judged. This decides how the guards of other rules count.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Author {
+    Client,
+    /// A filter has built the path from the client's.
+    Filter,
+    /// The path is a fixed text of the configuration.
+    Configuration,
+}
+
+/// What becomes of a request that would evade a guard.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum GuardDecision {
+    Exempt,
+    Deny,
+    /// A trial run of the guard decides.
+    Ask,
+}
+
+impl Author {
+    pub(crate) fn of_rewrite(is_literal: bool) -> Self {
+        if is_literal { Self::Configuration } else { Self::Filter }
+    }
+
+    /// How the [`ActiveConfig::evaded_guards`] of a path count.
+    pub(crate) fn guard_decision(self, judged: &JudgedPath<'_>) -> GuardDecision {
+        match self {
+            Self::Configuration => GuardDecision::Exempt,
+            // The request's first rule has judged this spelling.
+            Self::Client if judged.is_derived => GuardDecision::Exempt,
+            Self::Client => GuardDecision::Deny,
+            Self::Filter => GuardDecision::Ask,
+        }
+    }
 }
 
 /// A request with its rule.
