@@ -1,9 +1,11 @@
 //! The Helm chart and `serve --kubernetes`, against a real API server. No pod runs: each container is a
 //! process in a network namespace. `tests/pods` covers whatever needs a kubelet, such as the mesh.
 
+mod chart_upgrades;
 mod conformance;
 mod gateway;
 mod ingress;
+mod ingress_nginx;
 mod stateful_set;
 
 use std::io;
