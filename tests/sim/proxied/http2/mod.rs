@@ -2,6 +2,7 @@
 
 mod backends;
 mod clients;
+mod conversations;
 mod errors;
 mod grpc_routes;
 mod http3;
