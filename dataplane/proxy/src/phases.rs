@@ -146,6 +146,9 @@ impl HttpProxy {
         matching::admit(incoming, &mut self.scratch.fields)?;
         let (served, is_lenient) = (self.served.get(), self.limits.is_lenient);
         let exchange = self.exchanges.get(incoming.id).ok_or(ProxyError::ClientGone)?;
+        if exchange.routing.filters.is_none() {
+            exchange.holdings.scripts.end_trials();
+        }
         // A reload may have removed the filter of a script that has yet to end.
         let has_script = exchange.holdings.scripts.is_active();
         let matcher = Matcher { served, exchange, scratch: &mut self.scratch, is_lenient };

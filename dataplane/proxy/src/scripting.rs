@@ -3,12 +3,29 @@
 
 #![forbid(unsafe_code)]
 
+use std::collections::BTreeMap;
+
 use base::time::Nanos;
 
 use crate::exchange::ExchangeId;
 
+/// Maximum size of the reply to a script's command.
+pub const MAX_REPLY_BYTES: usize = 8 << 20;
+
 /// A hash of the text of a script.
 pub type ScriptDigest = [u8; 20];
+
+/// Names with their values. A script gets a single value as a string, and several as a list.
+pub type ScriptTable = BTreeMap<Vec<u8>, Vec<Vec<u8>>>;
+
+/// The limits of one run.
+#[derive(Clone, Copy, Debug)]
+pub struct ScriptLimits {
+    /// Lua instructions, plus the work of libraries, concatenations and allocations by their size.
+    pub max_steps: u64,
+    /// Bytes that the script may allocate.
+    pub max_memory_bytes: usize,
+}
 
 /// The text of a script.
 #[derive(Debug)]
@@ -20,7 +37,7 @@ pub struct ScriptSource {
 }
 
 macro_rules! functions {
-    ($($variant:ident $name:literal,)*) => {
+    ($($variant:ident $name:literal $parameters:literal,)*) => {
         /// A function that the proxy provides to scripts.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum ScriptFunction {
@@ -37,26 +54,39 @@ macro_rules! functions {
                     $(Self::$variant => $name,)*
                 }
             }
+
+            /// The number of the function's parameters, without a final table.
+            pub fn parameters(self) -> u8 {
+                match self {
+                    $(Self::$variant => $parameters,)*
+                }
+            }
         }
     };
 }
 
 functions! {
-    Get "req.get",
-    SetHeader "req.set_header",
-    RemoveHeader "req.remove_header",
-    SetPath "req.set_path",
-    SetQuery "req.set_query",
-    SetVar "req.set_var",
-    Body "req.body",
-    Reroute "req.reroute",
-    Respond "req.respond",
-    ResponseStatus "res.status",
-    ResponseGet "res.get",
-    ResponseSetHeader "res.set_header",
-    ResponseAddHeader "res.add_header",
-    ResponseRemoveHeader "res.remove_header",
-    Time "os.time",
+    Get "req.get" 1,
+    Headers "req.headers" 0,
+    Parameters "req.parameters" 0,
+    Cookie "req.cookie" 1,
+    Cookies "req.cookies" 0,
+    SetHeader "req.set_header" 2,
+    RemoveHeader "req.remove_header" 1,
+    SetPath "req.set_path" 1,
+    SetQuery "req.set_query" 1,
+    SetVar "req.set_var" 2,
+    Body "req.body" 0,
+    Reroute "req.reroute" 1,
+    Respond "req.respond" 2,
+    Log "req.log" 1,
+    ResponseStatus "res.status" 0,
+    ResponseGet "res.get" 2,
+    ResponseHeaders "res.headers" 0,
+    ResponseSetHeader "res.set_header" 2,
+    ResponseAddHeader "res.add_header" 2,
+    ResponseRemoveHeader "res.remove_header" 1,
+    Time "os.time" 0,
 }
 
 /// Why a script has returned control to the proxy.
@@ -65,13 +95,24 @@ pub enum ScriptEvent {
     /// The script calls a function, and needs [`Interpreter::set_result`].
     Function(ScriptFunction),
     /// The script calls a Redis command, and needs [`Interpreter::send_command`] or an error.
-    Command,
+    Command(CommandKind),
     /// The proxy may check its limits, or let other work run.
     Pause,
     /// The script has ended.
     Done,
     /// The script has ended with an error.
     Failed,
+}
+
+/// How a command can influence the script that calls it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CommandKind {
+    /// The command changes nothing.
+    Lookup,
+    /// The command may write, and the script discards its reply.
+    BlindWrite,
+    /// The command may write, and the script may decide by its outcome.
+    Write,
 }
 
 /// The result of a script's call.
@@ -83,6 +124,8 @@ pub enum ScriptValue<'a> {
     Integer(i64),
     /// A string.
     Text(&'a [u8]),
+    /// A table.
+    Table(&'a ScriptTable),
     /// An error with this message.
     Error(&'a str),
     /// A reply from [`Interpreter::encoded_reply`].
@@ -119,21 +162,24 @@ pub enum CommandFailure {
     /// No primary has replied in time, or the connection to it was lost.
     #[error("the cache is not available")]
     Unavailable,
-    /// The reply does not fit into the memory of a script.
-    #[error("the reply of the command exceeds the memory of a script")]
+    /// The reply exceeds [`MAX_REPLY_BYTES`].
+    #[error("the reply of the command exceeds {} MiB", MAX_REPLY_BYTES >> 20)]
     ReplyTooLarge,
 }
 
 /// A Lua state that runs one script at a time, with its access to the cache.
 pub trait Interpreter {
     /// Prepares a run. `seed` seeds `math.random`.
-    fn begin(&mut self, source: &ScriptSource, seed: u64);
+    fn begin(&mut self, source: &ScriptSource, seed: u64, limits: ScriptLimits);
 
     /// Runs the script until it needs the proxy.
     fn resume(&mut self) -> ScriptEvent;
 
     /// An argument of the pending call. A table is passed as its names and values.
     fn argument(&self, index: usize) -> Option<&[u8]>;
+
+    /// Adds the steps for bytes that the pending function has searched.
+    fn charge_bytes(&mut self, len: usize);
 
     /// Sets the result of the pending call.
     fn set_result(&mut self, value: ScriptValue<'_>);

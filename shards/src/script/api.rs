@@ -15,7 +15,7 @@ use store::number;
 
 use super::convert::{count_error, push_reply, write_value};
 use super::engine::{Event, current, pause, suspend};
-use super::sha1;
+use super::{sha1, steps};
 use crate::command::lookup;
 use crate::reply::Protocol;
 
@@ -191,7 +191,10 @@ unsafe extern "C-unwind" fn sha1hex(lua: *mut lua_State) -> c_int {
         if ffi::lua_gettop(lua) != 1 {
             return raise(lua, "wrong number of arguments");
         }
-        let digest = sha1::hex(&sha1::digest(bytes_at(lua, 1).unwrap_or_default()));
+        let text = bytes_at(lua, 1).unwrap_or_default();
+        steps::charge(steps::NATIVE_CALL + steps::of_bytes(text.len()));
+
+        let digest = sha1::hex(&sha1::digest(text));
         push_bytes(lua, &digest);
         1
     }
@@ -370,7 +373,9 @@ unsafe extern "C-unwind" fn to_number(lua: *mut lua_State) -> c_int {
             }
             return 1;
         }
-        ffi::luaL_checklstring(lua, 1, std::ptr::null_mut());
+        let mut len = 0;
+        ffi::luaL_checklstring(lua, 1, &mut len);
+        steps::charge(steps::of_bytes(len));
         if !(2..=36).contains(&base) {
             return ffi::luaL_argerror(lua, 2, c"base out of range".as_ptr());
         }
@@ -497,6 +502,7 @@ unsafe extern "C-unwind" fn unpack(lua: *mut lua_State) -> c_int {
             ffi::lua_concat(lua, 2);
             ffi::lua_error(lua);
         }
+        steps::charge(count as usize);
         for index in from..=to {
             ffi::lua_rawgeti(lua, 1, index as ffi::lua_Integer);
         }

@@ -7,6 +7,8 @@
 
 use mlua::{IntoLuaMulti, Lua, LuaString, MultiValue, Value};
 
+use super::steps;
+
 /// Error of a Lua function written in Rust.
 #[derive(Debug)]
 pub(super) enum Failed {
@@ -74,6 +76,7 @@ pub(super) fn type_name(value: &Value) -> &'static str {
 
 impl<'a> Arguments<'a> {
     pub(super) fn new(lua: &'a Lua, function: &'static str, values: MultiValue) -> Self {
+        steps::charge(steps::INDIRECT_CALL + 2 * values.len());
         Self { lua, function, values: values.into_vec() }
     }
 

@@ -119,7 +119,9 @@ unsafe extern "C" fn allocate(
             lists.release_all();
             resized = inner(data, block, old, new);
         }
-        super::filter::note_allocation(new, resized.is_null() && new > 0);
+        if resized.is_null() && new > 0 {
+            super::filter::exceeds_memory(usize::MAX);
+        }
         resized
     }
 }

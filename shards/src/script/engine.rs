@@ -103,7 +103,8 @@ pub(super) struct Exchange {
     pub(super) log: Vec<(u8, Vec<u8>)>,
     /// Error replies to count in `INFO errorstats`.
     pub(super) errors: Vec<Vec<u8>>,
-    /// Buffer for building strings that are passed to Lua.
+    /// Buffer for building strings that are passed to Lua. A library function keeps it during a
+    /// pause, so the host touches it only between scripts.
     pub(super) scratch: Vec<u8>,
     /// The settings of `cjson`, which last until the script ends.
     json: json::Options,
@@ -123,7 +124,7 @@ const MAX_ERRORS: usize = 10_000;
 /// Whether a library function must not build a string of `bytes`.
 #[inline]
 pub(super) fn is_too_large(bytes: usize) -> bool {
-    bytes > filter::MAX_MEMORY_BYTES && (filter::exceeds_memory(bytes) || bytes > MAX_RESULT_BYTES)
+    filter::exceeds_memory(bytes) || bytes > MAX_RESULT_BYTES
 }
 
 impl Exchange {

@@ -1,6 +1,16 @@
 /* Changes to Lua 5.1. lua.h includes this file as LUA_USER_H. */
 
-#if defined(lstring_c) || defined(lgc_c)
+/*
+ * The hook of steps.rs. Work that is not proportional to the number of instructions is reported below.
+ * corelane_lua_spend may pause the script or raise an error; corelane_lua_charge does neither.
+ */
+
+void corelane_lua_charge(size_t steps);
+void corelane_lua_spend(lua_State *L, size_t steps);
+
+#define BYTES_PER_STEP 4
+
+#if defined(lstring_c) || defined(lgc_c) || defined(lvm_c)
 
 /* Lua's internal headers need these types, which lua.h declares after it has included this file. */
 typedef LUA_NUMBER lua_Number;
@@ -23,6 +33,9 @@ typedef void (*lua_Hook)(lua_State *L, lua_Debug *ar);
 static TString *newlstr(lua_State *L, const char *str, size_t l, unsigned int h);
 
 TString *luaS_newlstr(lua_State *L, const char *str, size_t len) {
+  /* Each concatenation and each result of a library ends here, also if the string exists already. */
+  corelane_lua_charge(20 + len / 2);
+
   /* Up to 31 bytes the result equals Lua's own, so tables keep their order of iteration. */
   unsigned int hash = (unsigned int)len;
   for (size_t i = len; i > 0; i--) {
@@ -71,6 +84,11 @@ void luaC_step(lua_State *L) {
 /* Renames Lua's own definition, which follows in lgc.c. */
 #define luaC_step luaC_step_once
 
+/* The number of results that the caller of the running C function takes, or LUA_MULTRET. */
+int corelane_lua_wanted_results(lua_State *L) {
+  return L->ci->nresults;
+}
+
 #endif
 
 /* Converts whole numbers to text without sprintf, which takes ten times as long for 'key:' .. n. */
@@ -80,6 +98,7 @@ void luaC_step(lua_State *L) {
 static void format_number(char *text, LUA_NUMBER number) {
   /* Lua's format, %.14g, writes a sign for -0 and an exponent from 1e14 on. */
   if (!(number > 0 && number < 1e14) || (LUA_NUMBER)(long long)number != number) {
+    corelane_lua_charge(40);
     lua_number2str(text, number);
     return;
   }
@@ -96,6 +115,80 @@ static void format_number(char *text, LUA_NUMBER number) {
 
 #undef lua_number2str
 #define lua_number2str format_number
+
+/* Charges the comparison of two strings, whose lengths are ll and lr. */
+#undef strcoll
+#define strcoll(l, r) (corelane_lua_charge((ll < lr ? ll : lr) / 64), strcoll(l, r))
+
+/* A call is one instruction, and takes the time of several. */
+#include "ldo.h"
+#define luaD_precall(L, function, results) (corelane_lua_charge(8), luaD_precall(L, function, results))
+
+#endif
+
+/* Charges the conversion of text to a number. */
+
+#if defined(lobject_c)
+
+#undef lua_str2number
+#define lua_str2number(text, end) \
+  (corelane_lua_charge(10 + strlen(text) / BYTES_PER_STEP), strtod(text, end))
+
+#endif
+
+/*
+ * Charges the memory of tables and closures. The allocator could not: whether a string or the stack
+ * needs memory depends on earlier scripts.
+ */
+
+#if defined(ltable_c) || defined(lfunc_c)
+
+#include "lmem.h"
+
+static void *charged_realloc(lua_State *L, void *block, size_t old_size, size_t size) {
+  if (size > 0) {
+    corelane_lua_charge(8 + size / 16);
+  }
+  return luaM_realloc_(L, block, old_size, size);
+}
+
+#define luaM_realloc_ charged_realloc
+
+#endif
+
+/* Each loop of the table library reads one element in a round, such as table.insert at -1e9. */
+
+#if defined(ltablib_c)
+
+LUA_API void lua_rawgeti(lua_State *L, int table, int n);
+
+static void charged_rawgeti(lua_State *L, int table, int n) {
+  /* Only a wrong position leads below 1, where each move rebuilds the hash part. End that early. */
+  corelane_lua_spend(L, n < 1 ? 40 : 4);
+  lua_rawgeti(L, table, n);
+}
+
+#define lua_rawgeti(L, table, n) charged_rawgeti(L, table, n)
+#define lua_next(L, table) (corelane_lua_spend(L, 4), lua_next(L, table))
+
+#endif
+
+/* The string library fills buffers byte by byte, formats numbers, and returns many values at once. */
+
+#if defined(lstrlib_c)
+
+static void charge_formatted(int len) {
+  corelane_lua_charge(30 + 2 * (size_t)len);
+}
+
+#define luaL_prepbuffer(buffer) \
+  (corelane_lua_spend((buffer)->L, LUAL_BUFFERSIZE / BYTES_PER_STEP), luaL_prepbuffer(buffer))
+#define luaL_pushresult(b) \
+  (corelane_lua_charge(((b)->p - (b)->buffer) / BYTES_PER_STEP), luaL_pushresult(b))
+#define luaL_checkstack(L, count, message) \
+  (luaL_checkstack(L, count, message), corelane_lua_charge(count))
+#undef sprintf
+#define sprintf(...) charge_formatted(sprintf(__VA_ARGS__))
 
 #endif
 

@@ -7,12 +7,16 @@
 
 use std::ops::Range;
 
+use super::steps;
+
 /// Maximum captures per pattern, as in Lua.
 const CAPTURES_MAX: usize = 32;
 /// Maximum recursion depth. Lua 5.1 has no limit and can overflow the stack.
 const DEPTH_MAX: usize = 200;
-/// Number of pattern matching steps after which the script yields: about 100 us.
-const STEPS: u32 = 20_000;
+/// Number of steps after which the script yields: about 100 us.
+const STEPS_PER_PAUSE: usize = 30_000;
+/// Bytes of a `[set]` that are searched in one step.
+const SET_BYTES_PER_STEP: usize = 8;
 
 /// An error message for the script's author.
 pub(super) type Failure = &'static str;
@@ -35,7 +39,8 @@ pub(super) struct Matcher<'a> {
     captures: [Capture; CAPTURES_MAX],
     count: usize,
     depth: usize,
-    steps: u32,
+    /// The steps that have not been charged yet.
+    steps: usize,
     /// Pauses the script. Returns an error if it was killed.
     pause: &'a mut dyn FnMut() -> Result<(), Failure>,
 }
@@ -70,7 +75,7 @@ impl<'a> Matcher<'a> {
         pause: &'a mut dyn FnMut() -> Result<(), Failure>,
     ) -> Self {
         let captures = [Capture::Position(0); CAPTURES_MAX];
-        Self { text, pattern, captures, count: 0, depth: 0, steps: STEPS, pause }
+        Self { text, pattern, captures, count: 0, depth: 0, steps: 0, pause }
     }
 
     /// Matches at offset `start`, and returns the end of the match.
@@ -100,10 +105,10 @@ impl<'a> Matcher<'a> {
         self.pattern.get(at).copied()
     }
 
-    fn step(&mut self) -> Result<(), Failure> {
-        self.steps -= 1;
-        if self.steps == 0 {
-            self.steps = STEPS;
+    fn spend(&mut self, count: usize) -> Result<(), Failure> {
+        self.steps += count;
+        if self.steps >= STEPS_PER_PAUSE {
+            steps::charge(std::mem::take(&mut self.steps));
             (self.pause)()?;
         }
         Ok(())
@@ -178,7 +183,7 @@ impl<'a> Matcher<'a> {
 
     fn sequence(&mut self, mut at: usize, mut item: usize) -> Result<Option<usize>, Failure> {
         loop {
-            self.step()?;
+            self.spend(2)?;
             let next = self.byte(item + 1);
             match self.byte(item) {
                 None => return Ok(Some(at)),
@@ -209,6 +214,7 @@ impl<'a> Matcher<'a> {
                 }
                 Some(_) => {
                     let end = self.item_end(item)?;
+                    self.steps += (end - item) / SET_BYTES_PER_STEP;
                     let fits = self.fits(at, item, end);
                     match self.byte(end) {
                         Some(b'?') => {
@@ -238,7 +244,7 @@ impl<'a> Matcher<'a> {
     ) -> Result<Option<usize>, Failure> {
         let mut count = 0;
         while self.fits(at + count, item, end) {
-            self.step()?;
+            self.spend(1 + (end - item) / SET_BYTES_PER_STEP)?;
             count += 1;
         }
         loop {
@@ -258,6 +264,7 @@ impl<'a> Matcher<'a> {
             if let Some(found) = self.part(at, end + 1)? {
                 return Ok(Some(found));
             }
+            self.steps += (end - item) / SET_BYTES_PER_STEP;
             if !self.fits(at, item, end) {
                 return Ok(None);
             }
@@ -303,7 +310,7 @@ impl<'a> Matcher<'a> {
         }
         let mut depth = 1;
         for end in at + 1..self.text.len() {
-            self.step()?;
+            self.spend(1)?;
             if self.text[end] == close {
                 depth -= 1;
                 if depth == 0 {
@@ -317,11 +324,12 @@ impl<'a> Matcher<'a> {
     }
 
     /// `%f[set]`: matches between a byte that is not in the set and one that is.
-    fn frontier(&self, at: usize, set: usize) -> Result<Option<usize>, Failure> {
+    fn frontier(&mut self, at: usize, set: usize) -> Result<Option<usize>, Failure> {
         if self.byte(set) != Some(b'[') {
             return Err("missing '[' after '%f' in pattern");
         }
         let end = self.item_end(set)?;
+        self.steps += (end - set) / SET_BYTES_PER_STEP;
         let before = if at == 0 { 0 } else { self.text[at - 1] };
         let here = self.text.get(at).copied().unwrap_or(0);
         let between = !self.is_in_set(before, set, end - 1) && self.is_in_set(here, set, end - 1);
@@ -329,7 +337,7 @@ impl<'a> Matcher<'a> {
     }
 
     /// `%1` to `%9`: matches the text of an earlier capture.
-    fn repeated(&self, at: usize, digit: u8) -> Result<Option<usize>, Failure> {
+    fn repeated(&mut self, at: usize, digit: u8) -> Result<Option<usize>, Failure> {
         let number = usize::from(digit).checked_sub(usize::from(b'1'));
         let caught = number.and_then(|number| self.captures[..self.count].get(number));
         let bytes = match caught {
@@ -337,7 +345,14 @@ impl<'a> Matcher<'a> {
             Some(Capture::Position(_)) => return Ok(None),
             Some(Capture::Open(_)) | None => return Err("invalid capture index"),
         };
+        self.steps += bytes.len().min(self.text.len() - at) / steps::COMPARED_BYTES_PER_STEP;
         Ok(self.text[at..].starts_with(bytes).then_some(at + bytes.len()))
+    }
+}
+
+impl Drop for Matcher<'_> {
+    fn drop(&mut self) {
+        steps::charge(self.steps);
     }
 }
 

@@ -33,6 +33,7 @@ mod run;
 mod sha1;
 mod stack;
 mod state;
+mod steps;
 mod text;
 mod unknown_commands;
 

@@ -11,6 +11,7 @@ use super::arguments::Failed;
 use super::engine::is_too_large;
 use super::native::{self, Body, Call};
 use super::stack::{Builder, Item, TableRef};
+use super::steps;
 
 /// Maximum nesting when encoding. Deeper tables become nil.
 const DEPTH_WRITTEN: u32 = 16;
@@ -184,7 +185,7 @@ impl<'a> Reader<'a> {
         self.descend(stack)?;
         for index in (1..).take(len) {
             self.value(stack)?;
-            stack.set_element(index);
+            stack.set_element(index)?;
         }
         self.depth -= 1;
         Ok(())
@@ -230,6 +231,7 @@ fn unpack(
             let reason = "too many return values at once; use unpack_one or unpack_limit instead.";
             return Err(format!("stack overflow ({reason})").into());
         }
+        steps::spend(steps::VALUE)?;
         reader.value(results)?;
         results.reserve()?;
         count += 1;

@@ -15,6 +15,7 @@ use super::api::{bytes_at, push_bytes};
 use super::arguments::Failed;
 use super::engine::current;
 use super::stack::{Builder, Item};
+use super::steps;
 
 /// A library function. It pushes its results, and gets an empty buffer because it must not own one.
 pub(super) type Body = fn(&Call, &mut Builder, &mut Vec<u8>) -> Result<(), Failed>;
@@ -95,6 +96,8 @@ pub(super) fn register(
 }
 
 unsafe extern "C-unwind" fn call(state: *mut lua_State) -> c_int {
+    steps::charge(steps::NATIVE_CALL);
+
     // SAFETY: `register` has set the upvalue, and a script is running. No other code uses the
     // exchange's buffer meanwhile, and the error is dropped before Lua can raise one.
     unsafe {

@@ -11,6 +11,7 @@
 use mlua::{Lua, MultiValue, Table, Value};
 
 use super::arguments::{Arguments, Failed, finish};
+use super::steps;
 
 /// Maximum size of an integer item, in bytes.
 const MAX_INTEGER_BYTES: usize = 32;
@@ -52,6 +53,7 @@ impl<'a> Format<'a> {
     /// Returns the next data item, applying any endianness and alignment options before it.
     fn next(&mut self) -> Result<Option<Item>, Failed> {
         while let Some((letter, rest)) = self.rest.split_first() {
+            steps::spend(steps::VALUE)?;
             self.rest = rest;
             let size = match letter {
                 b'b' | b'B' | b'x' => 1,

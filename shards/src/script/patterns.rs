@@ -10,6 +10,7 @@ use mlua::{Lua, MultiValue, Table, Value};
 use super::arguments::{Arguments, Failed, finish};
 use super::engine::pause;
 use super::matcher::{Capture, Matcher};
+use super::steps;
 
 type Done = Result<MultiValue, Failed>;
 
@@ -44,6 +45,7 @@ fn search(lua: &Lua, arguments: &Arguments<'_>, finds: bool) -> Done {
     let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
     let start = start(arguments.integer_or(3, 1)?, text.len());
     let plain = !matches!(arguments.get(4), Value::Nil | Value::Boolean(false));
+    steps::charge(steps::of_bytes(pattern.len()));
     let special = pattern.iter().any(|byte| b"^$*+?.([%-".contains(byte));
     if finds && (plain || !special) {
         let found = find_plain(&text[start..], &pattern)?.map(|at| start + at);
@@ -83,6 +85,7 @@ fn find_plain(text: &[u8], wanted: &[u8]) -> Result<Option<usize>, Failed> {
     let Some(first) = wanted.first() else { return Ok(Some(0)) };
     let (mut at, mut compared) = (0, 0);
     while let Some(next) = text[at..].iter().position(|byte| byte == first) {
+        steps::spend(1 + steps::of_bytes(next) + wanted.len() / steps::COMPARED_BYTES_PER_STEP)?;
         at += next;
         if text[at..].starts_with(wanted) {
             return Ok(Some(at));
@@ -94,6 +97,7 @@ fn find_plain(text: &[u8], wanted: &[u8]) -> Result<Option<usize>, Failed> {
             pause()?;
         }
     }
+    steps::charge(steps::of_bytes(text.len() - at));
     Ok(None)
 }
 
@@ -168,6 +172,7 @@ fn replace(lua: &Lua, arguments: &Arguments<'_>) -> Done {
     while count < max {
         let end = matcher.at(at)?;
         if let Some(end) = end {
+            steps::spend(steps::VALUE + steps::of_bytes(template.len()))?;
             count += 1;
             let captures = matcher.captures(at..end)?;
             put_template(&template, (&text, at..end), &captures, &mut out)?;

@@ -380,5 +380,5 @@ for face in rawpairs(shown) do
     hide(shown[face])
 end
 
-local internals = {protect = protect, checked_all = checked_all, strings = strings, tables = tables}
+local internals = {protect = protect, checked_all = checked_all, strings = strings}
 return environment, globals, load_library, internals

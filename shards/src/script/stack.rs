@@ -15,6 +15,7 @@ use mlua::{ffi, lua_State};
 
 use super::api::{bytes_at, push_bytes};
 use super::arguments::Failed;
+use super::steps;
 
 /// Lua stack slots needed for each level of table nesting: the table, a key and a value.
 const LEVEL_SLOTS: c_int = 3;
@@ -100,6 +101,7 @@ impl TableRef<'_> {
         unsafe {
             ffi::lua_pushnil(state);
             while ffi::lua_next(state, self.index) != 0 {
+                steps::spend(steps::VALUE)?;
                 let flow = visit(Item::at(state, top + 1), Item::at(state, top + 2));
                 if !matches!(flow, Ok(ControlFlow::Continue(()))) {
                     ffi::lua_settop(state, top);
@@ -120,6 +122,7 @@ impl TableRef<'_> {
         let state = self.state;
         let top = reserve_level(state)?;
         (1..=len).try_for_each(|index| {
+            steps::spend(steps::VALUE)?;
             // SAFETY: as in `for_each`.
             unsafe {
                 ffi::lua_pushnumber(state, index as f64);
@@ -217,6 +220,7 @@ impl Builder {
 
     /// Pops a value and the key below it, and stores them in the table below both.
     pub(super) fn set_field(&mut self) -> Result<(), Failed> {
+        steps::spend(2 * steps::VALUE)?;
         self.expect_table(2);
         // SAFETY: there are a table, a key and a value. Keys that would raise an error are refused.
         unsafe {
@@ -231,11 +235,13 @@ impl Builder {
     }
 
     /// Pops a value, and stores it at an index of the table below it.
-    pub(super) fn set_element(&mut self, index: c_int) {
+    pub(super) fn set_element(&mut self, index: c_int) -> Result<(), Failed> {
+        steps::spend(steps::VALUE)?;
         self.expect_table(1);
         // SAFETY: there are a table and a value.
         unsafe { ffi::lua_rawseti(self.state, -2, index.into()) };
         self.len -= 1;
+        Ok(())
     }
 
     fn expect_table(&self, values_above: c_int) {

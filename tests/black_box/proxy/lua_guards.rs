@@ -24,7 +24,7 @@ spec:
     backendRefs: [{url: 'BACKEND'}]
   - matches: [{path: {value: /count}}]
     filters:
-    - {type: Lua, lua: {timeout: 1m, user: default, request: "redis.pcall('INCR', req.get('path'))"}}
+    - {type: Lua, lua: {timeout: 1m, user: default, request: "local n = redis.pcall('INCR', req.get('path'))"}}
     backendRefs: [{url: 'BACKEND'}]
   - matches: [{path: {value: /user}}]
     filters:
@@ -208,7 +208,7 @@ fn the_application_s_path_needs_only_the_same_command_names() {
 }
 
 #[test]
-fn a_second_run_with_another_command_is_a_denial() {
+fn a_second_run_that_needs_another_write_is_a_denial() {
     let site = Site::start(ROUTE);
 
     assert_eq!(site.get("/count/a%20b", "").status, 200);

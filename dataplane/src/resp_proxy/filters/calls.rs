@@ -3,10 +3,9 @@
 use std::collections::VecDeque;
 
 use driver::ConnKey;
-use proxy::scripting::{CommandFailure, ScriptWaiter};
+use proxy::scripting::{CommandFailure, MAX_REPLY_BYTES, ScriptWaiter};
 use shards::command::OwnedArgs;
 use shards::reply::Reply;
-use shards::script::filter::MAX_MEMORY_BYTES;
 use shards::time::Nanos;
 
 use super::links::LinkFailure;
@@ -105,7 +104,7 @@ impl Call {
     pub(super) fn outcome(&self) -> Result<(), CommandFailure> {
         if UNAVAILABLE.iter().any(|start| self.reply.bytes.starts_with(start)) {
             Err(CommandFailure::Unavailable)
-        } else if self.reply.len() > MAX_MEMORY_BYTES {
+        } else if self.reply.len() > MAX_REPLY_BYTES {
             Err(CommandFailure::ReplyTooLarge)
         } else {
             Ok(())

@@ -4,10 +4,10 @@ use std::io;
 
 use driver::conn::{Keyed, Table};
 use driver::{ConnKey, Driver, Event, Owner};
+use proxy::scripting::MAX_REPLY_BYTES;
 use replication::millis;
 use shards::command::Availability;
 use shards::reply::Reply;
-use shards::script::filter::MAX_MEMORY_BYTES;
 use shards::time::Nanos;
 
 use super::calls::{Call, CallId, Calls};
@@ -75,7 +75,7 @@ impl Link {
         });
 
         match received {
-            Ok(()) if self.pipeline.partial_len() > MAX_MEMORY_BYTES => {
+            Ok(()) if self.pipeline.partial_len() > MAX_REPLY_BYTES => {
                 Err(LinkFailure::ReplyTooLarge)
             }
             Ok(()) => Ok(()),
@@ -325,7 +325,7 @@ fn for_each_piece(
 ) -> Result<(), LinkFailure> {
     // A value that no script can hold is not even copied.
     let mut result =
-        if payload.left() > MAX_MEMORY_BYTES { Err(LinkFailure::ReplyTooLarge) } else { Ok(()) };
+        if payload.left() > MAX_REPLY_BYTES { Err(LinkFailure::ReplyTooLarge) } else { Ok(()) };
 
     while result.is_ok() && payload.left() > 0 {
         let mut len = 0;

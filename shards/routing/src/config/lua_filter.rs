@@ -18,6 +18,14 @@ pub struct LuaFilter {
     pub user: Option<String>,
     /// The time within which the request script must end, in nanoseconds.
     pub timeout_ns: u64,
+    /// The steps that one run of the request script may take.
+    pub max_steps: u64,
+    /// The steps that one run of the response script may take.
+    pub max_response_steps: u64,
+    /// The bytes that one run of either script may allocate.
+    pub max_memory_bytes: u64,
+    /// Whether a request continues if a command of its script finds the cache unavailable.
+    pub fails_open: bool,
     /// With `readBody`, the limits for reading the body in a rule without `bufferBody`.
     pub body: Option<BodyBuffering>,
 }

@@ -6,6 +6,17 @@
 
 use crate::command::{Args, CommandSpec, Flags, Group, ProxyRoute, lookup, resolve};
 
+/// How a command can influence the script that calls it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CommandKind {
+    /// The command changes nothing.
+    Lookup,
+    /// The command may write, and the script discards its reply.
+    BlindWrite,
+    /// The command may write, and the script may decide by its outcome.
+    Write,
+}
+
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Rejection {
     #[error("ERR unknown command '{0:.64}'")]
@@ -14,12 +25,24 @@ pub(super) enum Rejection {
     NotAllowed(&'static str),
 }
 
-pub(super) fn check(args: &Args<'_>) -> Result<(), Rejection> {
+pub(super) fn check(args: &Args<'_>, discards_reply: bool) -> Result<CommandKind, Rejection> {
     let name = args.at(0);
     let spec = lookup(name).ok_or_else(|| Rejection::Unknown(name.escape_ascii().to_string()))?;
     let spec = resolve(spec, args);
 
-    if is_allowed(spec, args) { Ok(()) } else { Err(Rejection::NotAllowed(spec.name)) }
+    if !is_allowed(spec, args) {
+        return Err(Rejection::NotAllowed(spec.name));
+    }
+
+    // A function can deny by raising an error.
+    let is_blind = discards_reply && spec.name != "fcall";
+    Ok(if spec.flags.has(Flags::READONLY) || spec.name == "fcall_ro" {
+        CommandKind::Lookup
+    } else if is_blind {
+        CommandKind::BlindWrite
+    } else {
+        CommandKind::Write
+    })
 }
 
 fn is_allowed(spec: &CommandSpec, args: &Args<'_>) -> bool {

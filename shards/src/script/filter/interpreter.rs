@@ -1,38 +1,37 @@
-//! The side of a [`super::FilterEngine`] that runs on the script's stack: its Lua state, the C
-//! functions that reach the host, and the limits that `pcall` cannot catch.
+//! The side of a [`super::FilterEngine`] that runs on the script's stack: its Lua state, and the
+//! C functions that reach the host.
 //!
 //! Unsafe because this is Lua's C interface, under the rules of [`crate::script::api`].
 #![allow(unsafe_code)]
 
 use std::collections::HashMap;
-use std::ffi::{CStr, c_int};
+use std::ffi::c_int;
 use std::hash::BuildHasherDefault;
 use std::ptr::NonNull;
 
 use mlua::{Function, Lua, Table, ffi, lua_State};
 use store::number;
 
-use super::{CHUNK_NAME, MAX_MEMORY_BYTES, libraries};
+use super::limits::{Meter, count_instructions, exceeds_memory, note_line, unwind};
+use super::{CHUNK_NAME, HostFunction, addresses, libraries};
 use crate::script::api::{bytes_at, command, raise};
 use crate::script::block_cache::BlockCache;
 use crate::script::convert::push_reply;
-use crate::script::engine::{Event, current, pause, suspend};
+use crate::script::engine::{Event, current, suspend};
 use crate::script::sha1::Sha;
 use crate::script::state::{Sandbox, compile, message};
-use crate::script::{FirstBytes, native};
+use crate::script::{FirstBytes, native, steps};
 
-/// Number of Lua instructions after which the host checks its limits. One instruction can call a
-/// library function that takes long, so this is far less than a time slice.
-const INSTRUCTIONS: c_int = 200;
-/// Size of an allocation or an input after which the host checks its limits at once.
-const LARGE_BYTES: usize = 32 << 10;
 /// Garbage that a run may leave to the next one.
 const KEPT_GARBAGE_BYTES: usize = 1 << 20;
 /// Maximum compiled scripts per state. The cache is cleared when it is full.
 const MAX_COMPILED: usize = 512;
 const MAX_MESSAGE_BYTES: usize = 512;
-/// Stack levels to search for the script's frame, past those of library functions.
-const MAX_LEVELS: c_int = 16;
+
+unsafe extern "C" {
+    /// Defined in `lua_patches.h`.
+    fn corelane_lua_wanted_results(lua: *mut lua_State) -> c_int;
+}
 
 /// How far the latest run has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,6 +41,7 @@ pub(super) enum Progress {
     Unfinished,
     Succeeded,
     OutOfMemory,
+    OutOfSteps,
 }
 
 /// The part of an [`Exchange`](crate::script::engine::Exchange) that only the Lua filter uses.
@@ -50,9 +50,12 @@ pub(in crate::script) struct FilterExchange {
     /// The next script with its digest. The text is valid until the coroutine yields.
     pub(super) source: Option<(Sha, NonNull<[u8]>)>,
     /// The main thread, while a script runs on it.
-    running: Option<NonNull<lua_State>>,
+    pub(super) running: Option<NonNull<lua_State>>,
+    pub(super) meter: Meter,
     /// The index of the host's function that the script calls; `None` for a Redis command.
     pub(super) function: Option<usize>,
+    /// Whether the script calls its command as a statement, and so cannot see the reply.
+    pub(super) discards_reply: bool,
     /// The size of the arguments that have been copied for that call.
     argument_bytes: usize,
     pub(super) progress: Progress,
@@ -93,7 +96,7 @@ struct Interpreter {
 }
 
 impl Interpreter {
-    fn new(functions: &[&'static str]) -> mlua::Result<Self> {
+    fn new(functions: &[HostFunction]) -> mlua::Result<Self> {
         let sandbox = Sandbox::new()?;
         let Sandbox { lua, environment, globals, internals, .. } = sandbox;
 
@@ -130,10 +133,10 @@ impl Interpreter {
         Ok(())
     }
 
-    fn run(&mut self, digest: &Sha) -> Result<(), StartError> {
+    fn run(&mut self, digest: &Sha, max_memory_bytes: usize) -> Result<(), StartError> {
         let Some(function) = self.compiled.get(digest) else { return Ok(()) };
 
-        let limited = self.lua.set_memory_limit(self.lua.used_memory() + MAX_MEMORY_BYTES);
+        let limited = self.lua.set_memory_limit(self.lua.used_memory() + max_memory_bytes);
         let result = limited.and_then(|_| self.runner.call::<()>(function));
 
         // The collector allocates when it shrinks the string table, so it runs without a limit.
@@ -148,7 +151,7 @@ impl Interpreter {
 }
 
 /// The body of the coroutine: runs scripts until it is resumed without one.
-pub(super) fn serve(functions: &[&'static str]) {
+pub(super) fn serve(functions: &[HostFunction]) {
     let Ok(mut interpreter) = Interpreter::new(functions) else { return };
     loop {
         // SAFETY: this runs on the coroutine's stack, while its host is suspended. The host
@@ -160,7 +163,7 @@ pub(super) fn serve(functions: &[&'static str]) {
             let result = interpreter.load(digest, source.as_ref()).and_then(|()| {
                 // The time of the compiler is not the script's.
                 suspend(Event::Pause);
-                interpreter.run(&digest)
+                interpreter.run(&digest, (*current()).filter.meter.limits.max_memory_bytes)
             });
             if let Err(error) = result {
                 (*current()).filter.message = error.to_string().into_bytes();
@@ -170,15 +173,16 @@ pub(super) fn serve(functions: &[&'static str]) {
 }
 
 /// The Rust functions that `prelude.lua` adds to the sandbox.
-fn natives(lua: &Lua, functions: &[&'static str]) -> mlua::Result<Table> {
+fn natives(lua: &Lua, functions: &[HostFunction]) -> mlua::Result<Table> {
     let natives = lua.create_table()?;
 
     let host = lua.create_table()?;
-    for (index, name) in functions.iter().enumerate() {
-        // SAFETY: turns the index on the stack into one closure.
-        let function: Function =
-            unsafe { lua.exec_raw(index, |state| ffi::lua_pushcclosure(state, call_host, 1)) }?;
-        host.raw_set(*name, function)?;
+    for (index, function) in functions.iter().enumerate() {
+        let upvalues = (index, function.parameters);
+        // SAFETY: turns the two values on the stack into one closure.
+        let closure: Function =
+            unsafe { lua.exec_raw(upvalues, |state| ffi::lua_pushcclosure(state, call_host, 2)) }?;
+        host.raw_set(function.name, closure)?;
     }
     natives.raw_set("host", host)?;
 
@@ -188,113 +192,19 @@ fn natives(lua: &Lua, functions: &[&'static str]) -> mlua::Result<Table> {
         natives.raw_set(name, unsafe { lua.create_c_function(function) }?)?;
     }
 
-    let libraries =
-        [("hash", libraries::HASH), ("base64", libraries::BASE64), ("string", libraries::STRING)];
+    let libraries = [
+        ("hash", libraries::HASH),
+        ("base64", libraries::BASE64),
+        ("url", libraries::URL),
+        ("ip", addresses::IP),
+        ("string", libraries::STRING),
+    ];
     for (name, functions) in libraries {
         let library = lua.create_table()?;
         native::register(lua, &library, functions)?;
         natives.raw_set(name, library)?;
     }
     Ok(natives)
-}
-
-/// The main thread of the filter script that is running, if any.
-fn running() -> Option<*mut lua_State> {
-    let exchange = NonNull::new(current())?;
-    // SAFETY: a coroutine runs, so its host is suspended.
-    unsafe { (*exchange.as_ptr()).filter.running.map(NonNull::as_ptr) }
-}
-
-/// Makes the instruction hook run before the script's next instruction.
-fn interrupt(lua: *mut lua_State) {
-    // SAFETY: the state is open, and Lua allows this call at any time.
-    unsafe { ffi::lua_sethook(lua, Some(on_count), ffi::LUA_MASKCOUNT, 1) };
-}
-
-/// Lets the host check its limits soon, if a filter script processes many bytes in one call.
-#[inline]
-pub(super) fn note_work(bytes: usize) {
-    if bytes >= LARGE_BYTES
-        && let Some(lua) = running()
-    {
-        interrupt(lua);
-    }
-}
-
-/// Reports an allocation of Lua. If it has failed, a running filter script ends.
-#[inline]
-pub(in crate::script) fn note_allocation(bytes: usize, has_failed: bool) {
-    if has_failed {
-        exceeds_memory(usize::MAX);
-    } else {
-        note_work(bytes);
-    }
-}
-
-/// Whether a filter script runs, and may not have `bytes`. It then ends, even within `pcall`.
-pub(in crate::script) fn exceeds_memory(bytes: usize) -> bool {
-    let Some(lua) = (bytes > MAX_MEMORY_BYTES).then(running).flatten() else { return false };
-
-    // SAFETY: a script runs. Reading its call stack allocates nothing.
-    unsafe {
-        if (*current()).killed.is_none() {
-            (*current()).killed = Some("not enough memory");
-            (*current()).filter.progress = Progress::OutOfMemory;
-            note_line(lua);
-        }
-    }
-    interrupt(lua);
-    true
-}
-
-/// Records the line of a filter script that was stopped during a command, and keeps `pcall` from
-/// continuing it.
-pub(in crate::script) fn note_stop() {
-    let Some(lua) = running() else { return };
-
-    // SAFETY: a script runs. Reading its call stack allocates nothing.
-    unsafe { note_line(lua) };
-    interrupt(lua);
-}
-
-/// Records the line that the script has reached, unless an earlier error has one.
-unsafe fn note_line(lua: *mut lua_State) {
-    // SAFETY: a script runs on `lua`; the same in all functions below. `lua_getinfo` fills the
-    // zeroed record.
-    unsafe {
-        let mut frame: ffi::lua_Debug = std::mem::zeroed();
-        for level in 0..MAX_LEVELS {
-            if (*current()).filter.line != 0 || ffi::lua_getstack(lua, level, &mut frame) == 0 {
-                return;
-            }
-            ffi::lua_getinfo(lua, c"Sl".as_ptr(), &mut frame);
-            if CStr::from_ptr(frame.source).to_bytes() == CHUNK_NAME.as_bytes() {
-                (*current()).filter.line = u32::try_from(frame.currentline).unwrap_or(0);
-            }
-        }
-    }
-}
-
-/// Unwinds a script that must end. The error is raised again at each instruction, so that `pcall`
-/// cannot swallow it.
-unsafe fn unwind(lua: *mut lua_State) -> c_int {
-    interrupt(lua);
-    // SAFETY: as above.
-    unsafe {
-        note_line(lua);
-        ffi::lua_pushnil(lua);
-        ffi::lua_error(lua)
-    }
-}
-
-unsafe extern "C-unwind" fn on_count(lua: *mut lua_State, _: *mut ffi::lua_Debug) {
-    // SAFETY: as above.
-    unsafe {
-        match pause() {
-            Ok(()) => _ = ffi::lua_sethook(lua, Some(on_count), ffi::LUA_MASKCOUNT, INSTRUCTIONS),
-            Err(_) => _ = unwind(lua),
-        }
-    }
 }
 
 /// Runs its argument as a script. The upvalue is [`describe`].
@@ -308,7 +218,7 @@ unsafe extern "C-unwind" fn run(lua: *mut lua_State) -> c_int {
         ffi::lua_insert(lua, 1);
 
         (*current()).filter.running = NonNull::new(lua);
-        ffi::lua_sethook(lua, Some(on_count), ffi::LUA_MASKCOUNT, INSTRUCTIONS);
+        count_instructions(lua);
         let status = ffi::lua_pcall(lua, 0, 0, 1);
         ffi::lua_sethook(lua, None, 0, 0);
         (*current()).filter.running = None;
@@ -344,7 +254,7 @@ unsafe fn count_argument(lua: *mut lua_State, bytes: usize) {
     // SAFETY: as above.
     unsafe {
         (*current()).filter.argument_bytes += bytes;
-        note_work(bytes);
+        steps::charge(steps::of_bytes(bytes));
         if exceeds_memory((*current()).filter.argument_bytes) {
             unwind(lua);
         }
@@ -354,6 +264,9 @@ unsafe fn count_argument(lua: *mut lua_State, bytes: usize) {
 unsafe fn call_command(lua: *mut lua_State, raises: bool) -> c_int {
     // SAFETY: as above.
     unsafe {
+        steps::charge(steps::INDIRECT_CALL);
+        (*current()).filter.discards_reply = corelane_lua_wanted_results(lua) == 0;
+
         (*current()).filter.argument_bytes = 0;
         for index in 1..=ffi::lua_gettop(lua) {
             if ffi::lua_type(lua, index) == ffi::LUA_TSTRING {
@@ -460,10 +373,19 @@ unsafe fn copy_arguments(lua: *mut lua_State) {
     }
 }
 
-/// Calls the host's function whose index is the upvalue.
+/// Calls a function of the host. The upvalues are its index and its number of parameters.
 unsafe extern "C-unwind" fn call_host(lua: *mut lua_State) -> c_int {
     // SAFETY: as above; no reference into the exchange is held across `suspend`.
     unsafe {
+        steps::charge(steps::INDIRECT_CALL);
+
+        // `text:gsub(...)` as the last argument also passes its number of matches.
+        let parameters = ffi::lua_tointeger(lua, ffi::lua_upvalueindex(2)) as c_int;
+        let has_one_more = parameters > 0 && ffi::lua_gettop(lua) == parameters + 1;
+        if has_one_more && ffi::lua_type(lua, -1) == ffi::LUA_TNUMBER {
+            ffi::lua_pop(lua, 1);
+        }
+
         copy_arguments(lua);
         ffi::lua_settop(lua, 0);
 
@@ -477,10 +399,15 @@ unsafe extern "C-unwind" fn call_host(lua: *mut lua_State) -> c_int {
         }
 
         let reply = &(*current()).reply.bytes;
-        note_work(reply.len());
         push_reply(lua, reply);
-        if reply.starts_with(b"-") {
-            ffi::lua_error(lua);
+        match reply.first() {
+            Some(b'-') => ffi::lua_error(lua),
+            Some(b'%') => {
+                // The host has parsed and sorted each entry.
+                steps::charge(reply.len());
+                ffi::lua_getfield(lua, -1, c"map".as_ptr());
+            }
+            _ => {}
         }
         1
     }

@@ -1,4 +1,4 @@
-//! The libraries `hash` and `base64` of the Lua filter, and its `string.rep`.
+//! The libraries `hash`, `base64` and `url` of the Lua filter, and its `string.rep`.
 
 #![forbid(unsafe_code)]
 
@@ -7,13 +7,16 @@ use base64::alphabet::{STANDARD, URL_SAFE};
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig, general_purpose};
 use sha2::{Digest, Sha256};
 
-use super::interpreter::{exceeds_memory, note_work};
+use super::limits::exceeds_memory;
 use crate::script::arguments::Failed;
 use crate::script::native::{Body, Call};
 use crate::script::stack::{Builder, Item};
+use crate::script::steps;
 
 /// The block size of SHA-256.
 const BLOCK_BYTES: usize = 64;
+/// Bytes that are hashed between two chances to pause.
+const CHUNK_BYTES: usize = 16 << 10;
 const ANY_PADDING: GeneralPurposeConfig =
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent);
 static DECODERS: [GeneralPurpose; 2] =
@@ -23,6 +26,7 @@ pub(super) const HASH: &[(&str, Body)] =
     &[("sha256", sha256), ("hmac_sha256", hmac_sha256), ("equal", equal)];
 pub(super) const BASE64: &[(&str, Body)] =
     &[("encode", encode), ("encode_url", encode_url), ("decode", decode)];
+pub(super) const URL: &[(&str, Body)] = &[("decode", decode_url)];
 pub(super) const STRING: &[(&str, Body)] = &[("rep", repeat)];
 
 /// Pushes a digest in hexadecimal, or as bytes if `is_raw` is `true`.
@@ -38,30 +42,35 @@ fn push_digest(results: &mut Builder, digest: [u8; 32], is_raw: Item<'_>) -> Res
     Ok(())
 }
 
-fn sha256(call: &Call, results: &mut Builder, _: &mut Vec<u8>) -> Result<(), Failed> {
-    let text = call.text(1)?;
-    note_work(text.len());
+fn digest_after(mut hasher: Sha256, text: &[u8]) -> Result<[u8; 32], Failed> {
+    steps::charge(steps::of_bytes(2 * BLOCK_BYTES));
+    for chunk in text.chunks(CHUNK_BYTES) {
+        steps::spend(steps::of_bytes(chunk.len()))?;
+        hasher.update(chunk);
+    }
+    Ok(hasher.finalize().into())
+}
 
-    push_digest(results, Sha256::digest(text).into(), call.get(2))
+fn sha256(call: &Call, results: &mut Builder, _: &mut Vec<u8>) -> Result<(), Failed> {
+    push_digest(results, digest_after(Sha256::new(), call.text(1)?)?, call.get(2))
 }
 
 /// HMAC of RFC 2104.
 fn hmac_sha256(call: &Call, results: &mut Builder, _: &mut Vec<u8>) -> Result<(), Failed> {
     let key = call.text(1)?;
     let message = call.text(2)?;
-    note_work(key.len() + message.len());
 
     let mut block = [0; BLOCK_BYTES];
     if key.len() > BLOCK_BYTES {
-        block[..32].copy_from_slice(&Sha256::digest(key));
+        block[..32].copy_from_slice(&digest_after(Sha256::new(), key)?);
     } else {
         block[..key.len()].copy_from_slice(key);
     }
 
     let keyed = |pad: u8| Sha256::new_with_prefix(block.map(|byte| byte ^ pad));
-    let inner = keyed(0x36).chain_update(message).finalize();
-    let outer = keyed(0x5C).chain_update(inner).finalize();
-    push_digest(results, outer.into(), call.get(3))
+    let inner = digest_after(keyed(0x36), message)?;
+    let outer = digest_after(keyed(0x5C), &inner)?;
+    push_digest(results, outer, call.get(3))
 }
 
 /// Compares two strings in a time that depends only on their lengths. Other values, such as the
@@ -69,7 +78,7 @@ fn hmac_sha256(call: &Call, results: &mut Builder, _: &mut Vec<u8>) -> Result<()
 fn equal(call: &Call, results: &mut Builder, _: &mut Vec<u8>) -> Result<(), Failed> {
     let is_equal = match (call.get(1), call.get(2)) {
         (Item::String(one), Item::String(other)) if one.len() == other.len() => {
-            note_work(one.len());
+            steps::spend(steps::of_bytes(one.len()))?;
             let pairs = one.iter().zip(other);
             pairs.fold(0, |bits, (a, b)| std::hint::black_box(bits | (a ^ b))) == 0
         }
@@ -104,7 +113,7 @@ fn encode_url(call: &Call, results: &mut Builder, buffer: &mut Vec<u8>) -> Resul
 /// Decodes either alphabet of RFC 4648, with or without padding. Returns nil for other text.
 fn decode(call: &Call, results: &mut Builder, buffer: &mut Vec<u8>) -> Result<(), Failed> {
     let text = call.text(1)?;
-    note_work(text.len());
+    steps::spend(steps::of_bytes(text.len()))?;
 
     let is_valid = DECODERS.iter().any(|decoder| {
         buffer.clear();
@@ -116,6 +125,30 @@ fn decode(call: &Call, results: &mut Builder, buffer: &mut Vec<u8>) -> Result<()
     } else {
         results.push_nil();
     }
+    Ok(())
+}
+
+/// Decodes percent-escapes, and `+` as in a form if the second argument is `true`. A malformed escape
+/// stays as it is.
+fn decode_url(call: &Call, results: &mut Builder, buffer: &mut Vec<u8>) -> Result<(), Failed> {
+    let mut rest = call.text(1)?;
+    let is_form = matches!(call.get(2), Item::Boolean(true));
+    steps::spend(2 * steps::of_bytes(rest.len()))?;
+
+    while let [first, after @ ..] = rest {
+        let mut escaped = [0];
+        let is_escape = *first == b'%'
+            && after.get(..2).is_some_and(|it| hex::decode_to_slice(it, &mut escaped).is_ok());
+
+        if is_escape {
+            buffer.extend(escaped);
+            rest = &after[2..];
+        } else {
+            buffer.push(if is_form && *first == b'+' { b' ' } else { *first });
+            rest = after;
+        }
+    }
+    results.push_string(buffer);
     Ok(())
 }
 

@@ -8,9 +8,11 @@
 //! begin -> resume -> Function, Command or Pause -> resume -> ... -> Done or Failed
 //! ```
 
+mod addresses;
 mod commands;
 mod interpreter;
 mod libraries;
+mod limits;
 #[cfg(test)]
 mod tests;
 
@@ -23,16 +25,35 @@ use super::sha1::Sha;
 use super::state::compile;
 use crate::command::{Args, OwnedArgs};
 use crate::reply::Reply;
+pub use commands::CommandKind;
+pub(super) use interpreter::FilterExchange;
 use interpreter::Progress;
-pub(super) use interpreter::{FilterExchange, exceeds_memory, note_allocation, note_stop};
+use limits::Meter;
+pub(super) use limits::{count_steps, exceeds_memory, interrupt_script, note_stop, unwind};
 
-/// Bytes that one run of a script may allocate.
-pub const MAX_MEMORY_BYTES: usize = 8 << 20;
 /// The chunk name of a script, with which Lua's error messages begin.
 const CHUNK_NAME: &str = "=script";
 /// Maximum capacity that the buffers of a state keep between runs.
 const KEPT_BUFFER_BYTES: usize = 16 << 10;
 const STOPPED: &str = "the script was stopped";
+
+/// The limits of one run. A script that exceeds one ends, even within `pcall`.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct FilterLimits {
+    /// Lua instructions, plus the work of libraries, concatenations and allocations by their size.
+    pub max_steps: u64,
+    /// Bytes that the script may allocate.
+    pub max_memory_bytes: usize,
+}
+
+/// A function that the host provides to scripts.
+#[derive(Clone, Copy, Debug)]
+pub struct HostFunction {
+    /// The name in Lua, in the form `table.function`.
+    pub name: &'static str,
+    /// The number of parameters, without a final table.
+    pub parameters: u8,
+}
 
 /// Why a script has returned control to its host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +61,7 @@ pub enum FilterEvent {
     /// The script calls the host's function with this index.
     Function(usize),
     /// The script calls a Redis command that it may use.
-    Command,
+    Command(CommandKind),
     /// The host may check its limits, or let other work run.
     Pause,
     /// The script has ended.
@@ -85,19 +106,20 @@ pub fn check_syntax(source: &[u8]) -> Result<(), FilterFailure> {
 }
 
 impl FilterEngine {
-    /// Creates a state in which scripts can call `functions`, whose names have the form
-    /// `table.function`. Returns `None` if there is no memory for it.
-    pub fn new(functions: Vec<&'static str>) -> Option<Self> {
+    /// Creates a state in which scripts can call `functions`. Returns `None` if there is no memory for
+    /// it.
+    pub fn new(functions: Vec<HostFunction>) -> Option<Self> {
         Engine::with_body(0, move || interpreter::serve(&functions)).ok().map(Self)
     }
 
     /// Prepares a run of `source`, which is compiled unless this state knows its `digest`. `seed`
     /// seeds `math.random`. The previous run must have ended.
-    pub fn begin(&mut self, digest: &Sha, source: &[u8], seed: u64) {
+    pub fn begin(&mut self, digest: &Sha, source: &[u8], seed: u64, limits: FilterLimits) {
         debug_assert!(self.0.is_idle(), "one script at a time");
 
         let exchange = self.0.exchange();
         exchange.reset_for_filter(seed);
+        exchange.filter.meter = Meter::new(limits);
         exchange.filter.source = Some((*digest, NonNull::from(source)));
 
         self.0.resume();
@@ -117,8 +139,8 @@ impl FilterEngine {
             if let Some(index) = exchange.filter.function.take() {
                 return FilterEvent::Function(index);
             }
-            match commands::check(&exchange.call.as_args()) {
-                Ok(()) => return FilterEvent::Command,
+            match commands::check(&exchange.call.as_args(), exchange.filter.discards_reply) {
+                Ok(kind) => return FilterEvent::Command(kind),
                 Err(rejection) => exchange.reply.error(rejection.to_string().as_bytes()),
             }
         }
@@ -132,6 +154,11 @@ impl FilterEngine {
     /// The arguments of the pending function, or the pending command.
     pub fn arguments(&self) -> Args<'_> {
         self.0.peek().call.as_args()
+    }
+
+    /// Adds the steps for bytes that the host has copied and searched for the pending function.
+    pub fn charge_bytes(&mut self, len: usize) {
+        self.0.exchange().filter.meter.steps += 2 * super::steps::of_bytes(len) as u64;
     }
 
     /// The buffer for the result of the pending function or command, as one complete RESP reply.
@@ -159,11 +186,18 @@ impl FilterEngine {
     /// The error of a script that has failed, or the line at which a script was stopped.
     pub fn failure(&self) -> FilterFailure {
         let filter = &self.0.peek().filter;
+        let FilterLimits { max_steps, max_memory_bytes } = filter.meter.limits;
+        let exceeded = |limit: String| FilterFailure {
+            line: 0,
+            message: format!("the script needs more than {limit}"),
+        };
+
         let mut failure = match filter.progress {
-            Progress::OutOfMemory => FilterFailure {
-                line: 0,
-                message: format!("the script needs more than {} MiB", MAX_MEMORY_BYTES >> 20),
-            },
+            Progress::OutOfMemory if max_memory_bytes.is_multiple_of(1 << 20) => {
+                exceeded(format!("{} MiB", max_memory_bytes >> 20))
+            }
+            Progress::OutOfMemory => exceeded(format!("{max_memory_bytes} bytes")),
+            Progress::OutOfSteps => exceeded(format!("{max_steps} steps")),
             _ => FilterFailure::parse(&String::from_utf8_lossy(&filter.message)),
         };
 

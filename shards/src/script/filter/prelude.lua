@@ -11,7 +11,7 @@ for _, name in ipairs {'setfenv', 'getfenv', 'load', 'loadstring'} do
     globals[name] = nil
 end
 
--- Lua counts instructions for each coroutine, so many short ones would escape the limit of CPU time.
+-- Lua counts instructions for each coroutine, so many short ones would escape the limit of steps.
 globals.coroutine = nil
 
 -- A collection counts as one instruction, however long it takes.
@@ -20,18 +20,10 @@ function globals.collectgarbage(what)
     return what == 'count' and collect(what) or 0
 end
 
--- A comparison in Lua counts instructions, so a long sort can be interrupted.
-local sort = internals.tables.sort
-local function less(a, b)
-    return a < b
-end
-function internals.tables.sort(list, order)
-    sort(list, order or less)
-end
-
 checked_all(native.string, internals.strings)
-globals.hash = protect(checked_all(native.hash))
-globals.base64 = protect(checked_all(native.base64))
+for _, name in ipairs {'hash', 'base64', 'url', 'ip'} do
+    globals[name] = protect(checked_all(native[name]))
+end
 globals.redis = protect({call = native.call, pcall = native.pcall, sha1hex = globals.redis.sha1hex})
 globals.server = globals.redis
 

@@ -5,6 +5,7 @@
 use super::{DEPTH_MAX, Options};
 use crate::script::arguments::Failed;
 use crate::script::stack::Builder;
+use crate::script::steps;
 
 /// Parses `text`, which must hold exactly one JSON value, and pushes that value. `string` is a
 /// buffer.
@@ -17,6 +18,8 @@ pub(super) fn decode(
     if text.len() >= 2 && text[..2].contains(&0) {
         return Err("JSON parser does not support UTF-16 or UTF-32".into());
     }
+    steps::spend(steps::of_bytes(text.len()))?;
+
     let mut reader = Reader { text, at: 0, depth: 0, options, string };
     let first = reader.next();
     reader.value(stack, first)?;
@@ -127,7 +130,7 @@ impl Reader<'_> {
         if !matches!(token.0, Token::Symbol(b']')) {
             for index in 1.. {
                 self.value(stack, token)?;
-                stack.set_element(index);
+                stack.set_element(index)?;
                 let after = self.next();
                 match after.0 {
                     Token::Symbol(b']') => break,

@@ -11,6 +11,7 @@ use super::{DEPTH_MAX, InvalidNumbers, Options};
 use crate::script::arguments::Failed;
 use crate::script::engine::is_too_large;
 use crate::script::stack::{Item, TableRef};
+use crate::script::steps;
 
 /// Appends a Lua value to `out` as JSON.
 pub(super) fn encode(value: Item<'_>, options: Options, out: &mut Vec<u8>) -> Result<(), Failed> {
@@ -108,6 +109,7 @@ impl Writer<'_> {
     }
 
     fn number(&mut self, number: f64) -> Result<(), Failed> {
+        steps::charge(steps::VALUE);
         match self.options.encode_invalid {
             _ if number.is_finite() => write_general(self.out, number, self.options.precision),
             InvalidNumbers::Refused => {
@@ -123,8 +125,10 @@ impl Writer<'_> {
 
     fn string(&mut self, mut text: &[u8]) {
         let is_escaped = |byte: &u8| matches!(byte, 0..32 | b'"' | b'/' | b'\\' | 127);
+        steps::charge(steps::of_bytes(text.len()));
         self.out.push(b'"');
         while let Some(at) = text.iter().position(is_escaped) {
+            steps::charge(2);
             self.out.extend_from_slice(&text[..at]);
             match text[at] {
                 same @ (b'"' | b'\\' | b'/') => self.out.extend([b'\\', same]),

@@ -1,7 +1,10 @@
 //! The Lua filter: its functions and limits, its pairs with other features, and seeded runs.
 
 mod functions;
+mod limits;
+mod listings;
 mod pairs;
+mod readings;
 mod seeds;
 
 use std::sync::Arc;

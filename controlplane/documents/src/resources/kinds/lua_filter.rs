@@ -35,6 +35,34 @@ static FIELDS: &[Field] = &[
         FieldType::Bool,
         "Reads the request body first, for req.body(). A body above the maxSize of bufferBody gets 413.",
     ),
+    with_default(
+        "maxSteps",
+        "6000000",
+        FieldType::Whole { least: 1_000, max: 10_000_000_000 },
+        "Work of one run of the request script, in Lua instructions. Beyond it the request gets 500.",
+    )
+    .since(7),
+    with_default(
+        "maxResponseSteps",
+        "250000",
+        FieldType::Whole { least: 1_000, max: 10_000_000 },
+        "The same for the response script, during which its shard serves no other client.",
+    )
+    .since(7),
+    with_default(
+        "maxMemory",
+        "8mb",
+        FieldType::Bytes,
+        "Memory of one run of a script, from 64kb to 128mb. Beyond it the request gets 500.",
+    )
+    .since(7),
+    with_default(
+        "failOpen",
+        "false",
+        FieldType::Bool,
+        "While the cache is unavailable, the request script ends at its command, and the request continues instead of getting 503.",
+    )
+    .since(7),
 ];
 
 pub(super) const LUA: Field = optional(

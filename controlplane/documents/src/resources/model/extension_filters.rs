@@ -96,7 +96,7 @@ pub(super) fn read(
     })
 }
 
-fn size(node: &Node, field: &str) -> Option<u64> {
+pub(super) fn size(node: &Node, field: &str) -> Option<u64> {
     let node = node.get(field)?;
     node.text().map_or_else(|| node.whole(), bytes)
 }

@@ -1,11 +1,12 @@
 //! The Lua filter, and the syntax check of its scripts.
 
+use std::ops::RangeInclusive;
 use std::sync::OnceLock;
 
 use base::time::Nanos;
 use routing::config::lua_filter::LuaFilter;
 
-use super::extension_filters::buffering;
+use super::extension_filters::{buffering, size};
 use super::filters::{is_true, text};
 use super::{ModelReader, Value};
 use crate::resources::formats::duration;
@@ -13,6 +14,10 @@ use crate::resources::tree::Node;
 
 const DEFAULT_TIMEOUT: Nanos = Nanos::SECOND;
 const MAX_TIMEOUT: Nanos = Nanos(60 * Nanos::SECOND.0);
+const DEFAULT_STEPS: u64 = 6_000_000;
+const DEFAULT_RESPONSE_STEPS: u64 = 250_000;
+const DEFAULT_MEMORY_BYTES: u64 = 8 << 20;
+const MEMORY_BYTES: RangeInclusive<u64> = 64 << 10..=128 << 20;
 
 /// A syntax error in a script.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -47,10 +52,26 @@ pub(super) fn read(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Lua
         reader.error(node.at, format!("{path}.timeout: expected more than 0, and at most 1m"));
     }
 
+    let max_memory_bytes = size(node, "maxMemory").unwrap_or(DEFAULT_MEMORY_BYTES);
+    if !MEMORY_BYTES.contains(&max_memory_bytes) {
+        reader.error(node.at, format!("{path}.maxMemory: expected 64kb to 128mb"));
+    }
+
     let defaults = Node { at: node.at, value: Value::Null };
     let body = is_true(node, "readBody").then(|| buffering(path, &defaults, reader));
 
-    LuaFilter { request, response, user: text(node, "user"), timeout_ns: timeout.0, body }
+    let steps = |field: &str| node.get(field).and_then(Node::whole);
+    LuaFilter {
+        request,
+        response,
+        user: text(node, "user"),
+        timeout_ns: timeout.0,
+        max_steps: steps("maxSteps").unwrap_or(DEFAULT_STEPS),
+        max_response_steps: steps("maxResponseSteps").unwrap_or(DEFAULT_RESPONSE_STEPS),
+        max_memory_bytes,
+        fails_open: is_true(node, "failOpen"),
+        body,
+    }
 }
 
 fn script(path: &str, node: &Node, field: &str, reader: &mut ModelReader<'_>) -> Option<String> {

@@ -1,19 +1,22 @@
 //! The arguments, results and errors of the functions that scripts call. Arguments may be text of a
 //! client, so each is checked or encoded for its place.
 
+use std::ops::Range;
+
 use routing::config::is_framing_header;
 use routing::route::aliases::escaped;
 use store::tap::printable;
 
-use super::replay::CallLog;
-use crate::scripting::{Interpreter, ScriptFunction};
+use super::replay::{CallLog, Replayed};
+use crate::scripting::{CommandKind, Interpreter, ScriptFunction, ScriptTable};
 
 /// Maximum total size of the headers, paths and queries that one run sets.
 const MAX_EDIT_BYTES: usize = 64 << 10;
 
 /// Implements the functions for one kind of script.
 pub(super) trait Host {
-    /// Runs a function. `text` is an empty buffer for [`Returned::Text`].
+    /// Runs a function. `text` is an empty buffer for [`Returned::Text`]. With another result, it
+    /// holds the input that the function has searched, for which the script is charged.
     fn call(
         &mut self,
         function: ScriptFunction,
@@ -26,18 +29,21 @@ pub(super) trait Host {
         None
     }
 
-    /// The recorded reply for the command of a trial run, if there is one.
-    fn replay(&mut self, _command: Arguments<'_>) -> Option<&[u8]> {
-        None
+    /// Decides how a command gets its reply.
+    fn replay(&mut self, _command: Arguments<'_>, _kind: CommandKind) -> Replayed<'_> {
+        Replayed::Execute
     }
 }
 
 /// The result of a function.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub(super) enum Returned {
     Nil,
     Integer(i64),
     Text,
+    /// A part of the text.
+    Part(Range<usize>),
+    Table(ScriptTable),
     /// The function ends the script.
     Exit,
 }

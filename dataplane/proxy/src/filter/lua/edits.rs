@@ -10,9 +10,12 @@ use routing::identity::Pairs;
 use super::calls::{
     Arguments, CallError, EditBudget, Header, Host, Returned, UrlPart, push_encoded,
 };
-use super::replay::{CallLog, LogAccess};
+use super::listings;
+use super::log::LogBudget;
+use super::replay::{CallLog, LogAccess, Replayed};
 use super::runtime::VariableNames;
 use super::state::RequestScripts;
+use super::{COOKIE_VARIABLE, Lua};
 use crate::body_stream::Source;
 use crate::cache::Lines;
 use crate::error::ProxyError;
@@ -20,7 +23,7 @@ use crate::filter::edits::push_query;
 use crate::filter::rewrite::normalize;
 use crate::filter::template::read_variable;
 use crate::filter::{FilterState, HeaderEdits, Verdict};
-use crate::scripting::ScriptFunction;
+use crate::scripting::{CommandKind, ScriptFunction};
 use crate::views::{BackendRequest, ClientRequest};
 
 /// What a script has decided about its request.
@@ -79,7 +82,11 @@ pub(super) struct RequestHost<'a> {
     pub(super) edits: &'a mut ScriptEdits,
     pub(super) log: LogAccess<'a>,
     pub(super) variables: &'a mut VariableNames,
-    pub(super) may_reroute: bool,
+    /// The budget of `req.log`. A trial run has none.
+    pub(super) lines: Option<&'a mut LogBudget>,
+    pub(super) lua: &'a Lua,
+    /// Whether the first command fails at once, because the cache is known to be unavailable.
+    pub(super) skips_commands: bool,
     pub(super) now: Now,
 }
 
@@ -205,6 +212,23 @@ impl Host for RequestHost<'_> {
     ) -> Result<Returned, CallError> {
         match function {
             ScriptFunction::Get => return self.get(arguments.one()?, text),
+            ScriptFunction::Headers => return arguments.none().map(|()| self.headers()),
+            ScriptFunction::Parameters => return arguments.none().map(|()| self.parameters(text)),
+            ScriptFunction::Cookie => {
+                self.get(COOKIE_VARIABLE.as_bytes(), text)?;
+                return listings::cookie(arguments, text);
+            }
+            ScriptFunction::Cookies => {
+                arguments.none()?;
+                self.get(COOKIE_VARIABLE.as_bytes(), text)?;
+                return Ok(listings::cookies(text));
+            }
+            ScriptFunction::Log => {
+                let line = arguments.one()?;
+                if let Some(lines) = &mut self.lines {
+                    lines.write(&self.lua.rule, line, self.now.mono);
+                }
+            }
             ScriptFunction::Body => {
                 text.extend_from_slice(self.body.ok_or(CallError::BodyNotRead)?);
                 return Ok(Returned::Text);
@@ -224,7 +248,9 @@ impl Host for RequestHost<'_> {
                 self.scripts.set_var(arguments)?;
                 self.edits.has_set_vars = true;
             }
-            ScriptFunction::Reroute if !self.may_reroute => return Err(CallError::UnnamedReroute),
+            ScriptFunction::Reroute if !self.lua.may_reroute => {
+                return Err(CallError::UnnamedReroute);
+            }
             ScriptFunction::Reroute => {
                 let rule = if arguments.get(0).is_some() { arguments.one()? } else { &b""[..] };
                 self.edits.budget.spend(rule.len())?;
@@ -237,6 +263,7 @@ impl Host for RequestHost<'_> {
             }
             ScriptFunction::ResponseStatus
             | ScriptFunction::ResponseGet
+            | ScriptFunction::ResponseHeaders
             | ScriptFunction::ResponseSetHeader
             | ScriptFunction::ResponseAddHeader
             | ScriptFunction::ResponseRemoveHeader => {
@@ -251,9 +278,12 @@ impl Host for RequestHost<'_> {
         log.is_recording.then_some(&mut **log)
     }
 
-    fn replay(&mut self, command: Arguments<'_>) -> Option<&[u8]> {
-        let LogAccess::Replay(replay) = &mut self.log else { return None };
-        replay.reply_to(command)
+    fn replay(&mut self, command: Arguments<'_>, kind: CommandKind) -> Replayed<'_> {
+        match &mut self.log {
+            LogAccess::Record(_) if self.skips_commands => Replayed::Unavailable,
+            LogAccess::Record(_) => Replayed::Execute,
+            LogAccess::Replay(log, replay) => replay.reply_to(log, command, kind),
+        }
     }
 }
 
@@ -281,6 +311,24 @@ impl RequestHost<'_> {
         self.edits.reads.uri |= *variable == Variable::RequestUri;
 
         Ok(if exists { Returned::Text } else { Returned::Nil })
+    }
+
+    /// Implements `req.headers`, with the lines that `req.get` finds.
+    fn headers(&self) -> Returned {
+        let ClientRequest { fields, bytes, identity, .. } = self.request;
+        self.scripts.note_read_of_all_headers();
+
+        let forwarded = fields.iter().filter(|field| !field.hop);
+        let own = forwarded.map(|field| (field.name.of(bytes), field.value.of(bytes)));
+        listings::headers(own.chain(identity.headers.iter()))
+    }
+
+    fn parameters(&self, text: &mut Vec<u8>) -> Returned {
+        let query = self.request.query.unwrap_or_default();
+        self.scripts.note_read_of_query(query);
+
+        text.extend_from_slice(query);
+        listings::parameters(text)
     }
 
     fn change_header(&mut self, name: &[u8], value: Option<&[u8]>) -> Result<(), CallError> {

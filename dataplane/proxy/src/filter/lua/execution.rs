@@ -1,4 +1,5 @@
-//! Drives one run of a script in time slices, within its limits of CPU time and commands.
+//! Drives one run of a script in time slices, within its limits of CPU time and commands. The
+//! interpreter enforces those of steps and memory.
 
 use std::rc::Rc;
 
@@ -6,19 +7,21 @@ use base::time::Nanos;
 use driver::clock;
 
 use super::calls::{Arguments, Host, Returned};
+use super::replay::Replayed;
 use super::runtime::Pool;
 use crate::error::ProxyError;
 use crate::scripting::{
     CommandFailure, CommandSender, Interpreter, ScriptDigest, ScriptEvent, ScriptFailure,
-    ScriptSource, ScriptValue,
+    ScriptLimits, ScriptSource, ScriptValue,
 };
 
 const MAX_COMMANDS: u32 = 64;
 /// How long a request script runs before other work of the shard does.
 const TIME_SLICE: Nanos = Nanos(100_000);
-/// Number of time slices that a script which cannot pause has in any case. The CPU clock also counts
-/// interrupts, and one of those must not end a short script.
-const MIN_UNPAUSED_SLICES: u32 = 3;
+/// The CPU time that a run has for each of its steps, and in addition to that. A step takes a few
+/// nanoseconds, so this only ends scripts whose work is not counted.
+const CPU_TIME_PER_STEP: Nanos = Nanos(250);
+const MIN_CPU_TIME: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
 
 /// Why a run has failed.
 #[derive(Debug, thiserror::Error)]
@@ -49,16 +52,11 @@ pub(super) enum CommandDenial {
     NoUser,
     #[error("ERR a response script cannot wait for redis.call")]
     CannotWait,
-    /// The script gets the recorded reply instead. Without one the run ends, since the script could
-    /// catch an error and let the request pass.
-    #[error("ERR a trial run cannot call commands")]
-    Trial,
 }
 
 /// What a script may do in one call of [`Execution::resume`].
 #[derive(Clone, Copy)]
 pub(super) struct Allowance<'a> {
-    pub(super) max_cpu_time: Nanos,
     /// Whether the script can be continued in a later turn.
     pub(super) may_pause: bool,
     /// The sender of commands, or else the error for a script that calls one.
@@ -80,9 +78,11 @@ pub(super) struct Execution {
     pool: Rc<Pool>,
     digest: ScriptDigest,
     cpu: CpuMeter,
+    max_cpu_time: Nanos,
     commands: u32,
     awaits_reply: bool,
-    has_ended: bool,
+    /// Whether dropping the run adds to the metric of aborted runs.
+    counts_as_aborted: bool,
 }
 
 /// Measures the CPU time of a run.
@@ -102,6 +102,11 @@ struct CpuMeter {
 }
 
 impl RunError {
+    /// Whether a command has found the cache unavailable.
+    pub(super) fn is_outage(&self) -> bool {
+        matches!(self, Self::Command(CommandFailure::Unavailable))
+    }
+
     pub(super) fn cause(&self) -> ProxyError {
         match self {
             Self::Timeout
@@ -152,19 +157,30 @@ impl Execution {
         pool: &Rc<Pool>,
         source: &ScriptSource,
         seed: u64,
+        limits: ScriptLimits,
     ) -> Result<Self, RunError> {
         let mut interpreter = pool.take(source.digest).ok_or(RunError::NoInterpreter)?;
-        interpreter.begin(source, seed);
+        interpreter.begin(source, seed, limits);
 
         Ok(Self {
             interpreter: Some(interpreter),
             pool: pool.clone(),
             digest: source.digest,
             cpu: CpuMeter::default(),
+            max_cpu_time: MIN_CPU_TIME.after(Nanos(limits.max_steps * CPU_TIME_PER_STEP.0)),
             commands: 0,
             awaits_reply: false,
-            has_ended: false,
+            counts_as_aborted: true,
         })
+    }
+
+    /// The error of a run whose timeout has expired.
+    pub(super) fn timeout_error(&self, fails_open: bool) -> RunError {
+        if fails_open && self.awaits_reply {
+            CommandFailure::Unavailable.into()
+        } else {
+            RunError::Timeout
+        }
     }
 
     /// Runs the script until it ends, waits for a reply, or has used up a time slice. `text` is a
@@ -202,44 +218,63 @@ impl Execution {
     ) -> Result<Step, RunError> {
         let interpreter = self.interpreter.as_deref_mut().ok_or(RunError::NoInterpreter)?;
         let mut slice_end = self.cpu.slice_start.after(TIME_SLICE);
-        let mut ended_slices = 0;
 
         loop {
             match interpreter.resume() {
                 ScriptEvent::Function(function) => {
                     text.clear();
-                    match host.call(function, Arguments(&*interpreter), text) {
+                    let result = host.call(function, Arguments(&*interpreter), text);
+                    if !matches!(result, Ok(Returned::Text)) {
+                        interpreter.charge_bytes(text.len());
+                    }
+
+                    match result {
+                        Ok(Returned::Part(part)) => {
+                            interpreter.set_result(ScriptValue::Text(&text[part]));
+                        }
                         Ok(Returned::Exit) => return Ok(Step::Done),
                         Ok(Returned::Nil) => interpreter.set_result(ScriptValue::Nil),
                         Ok(Returned::Integer(n)) => interpreter.set_result(ScriptValue::Integer(n)),
                         Ok(Returned::Text) => interpreter.set_result(ScriptValue::Text(text)),
+                        Ok(Returned::Table(table)) => {
+                            interpreter.set_result(ScriptValue::Table(&table));
+                        }
                         Err(error) => {
                             let message = format!("{}: {error}", function.name());
                             interpreter.set_result(ScriptValue::Error(&message));
                         }
                     }
                 }
-                ScriptEvent::Command => match allowance.commands {
-                    Ok(_) if self.commands == MAX_COMMANDS => {
+                ScriptEvent::Command(kind) => {
+                    let sender = match allowance.commands {
+                        Ok(sender) => sender,
+                        Err(denial) => {
+                            interpreter.set_result(ScriptValue::Error(&denial.to_string()));
+                            continue;
+                        }
+                    };
+                    if self.commands == MAX_COMMANDS {
                         return Err(RunError::TooManyCommands);
                     }
-                    Ok(sender) => {
-                        if let Some(log) = host.recording() {
-                            log.record_command(Arguments(&*interpreter));
-                        }
+                    self.commands += 1;
 
-                        interpreter.send_command(sender);
-                        self.commands += 1;
-                        self.awaits_reply = true;
-                        return Ok(Step::AwaitsReply);
+                    match host.replay(Arguments(&*interpreter), kind) {
+                        Replayed::Reply(reply) => {
+                            interpreter.set_result(ScriptValue::Encoded(reply));
+                            continue;
+                        }
+                        Replayed::Unavailable => return Err(CommandFailure::Unavailable.into()),
+                        Replayed::Missing => return Err(RunError::NotRecorded),
+                        Replayed::Execute => {}
                     }
-                    Err(CommandDenial::Trial) => {
-                        let reply = host.replay(Arguments(&*interpreter));
-                        interpreter
-                            .set_result(ScriptValue::Encoded(reply.ok_or(RunError::NotRecorded)?));
+
+                    if let Some(log) = host.recording() {
+                        log.record_command(Arguments(&*interpreter));
                     }
-                    Err(denial) => interpreter.set_result(ScriptValue::Error(&denial.to_string())),
-                },
+                    interpreter.send_command(sender);
+                    self.awaits_reply = true;
+                    return Ok(Step::AwaitsReply);
+                }
                 ScriptEvent::Pause => {
                     let now = clock::monotonic();
                     self.cpu.note_pause(now);
@@ -247,9 +282,7 @@ impl Execution {
                         continue;
                     }
 
-                    ended_slices += 1;
-                    let may_fail = allowance.may_pause || ended_slices >= MIN_UNPAUSED_SLICES;
-                    if may_fail && self.cpu.total() >= allowance.max_cpu_time {
+                    if self.cpu.total() >= self.max_cpu_time {
                         return Err(RunError::CpuTime);
                     }
                     if allowance.may_pause {
@@ -265,18 +298,19 @@ impl Execution {
 
     /// Ends a run that has succeeded.
     pub(super) fn finish(mut self) {
-        self.has_ended = true;
+        self.counts_as_aborted = false;
         self.pool.stats.lua_ok.add(1);
     }
 
-    /// Ends a trial run, which no metric of runs counts.
-    pub(super) fn discard(mut self) {
-        self.has_ended = true;
+    /// Leaves a trial run out of the metrics of runs.
+    pub(super) fn uncounted(mut self) -> Self {
+        self.counts_as_aborted = false;
+        self
     }
 
     /// Ends a run that has failed, and returns the line that it has reached, or 0.
     pub(super) fn fail(mut self) -> u32 {
-        self.has_ended = true;
+        self.counts_as_aborted = false;
         self.interpreter.as_mut().map_or(0, |interpreter| {
             interpreter.stop();
             interpreter.failure().line
@@ -286,7 +320,7 @@ impl Execution {
 
 impl Drop for Execution {
     fn drop(&mut self) {
-        if !self.has_ended {
+        if self.counts_as_aborted {
             self.pool.stats.lua_aborted.add(1);
         }
         if let Some(mut interpreter) = self.interpreter.take() {

@@ -12,6 +12,10 @@
 mod calls;
 mod edits;
 mod execution;
+mod listings;
+mod log;
+mod outage;
+mod readings;
 mod replay;
 mod request;
 mod response;
@@ -29,12 +33,15 @@ use sha2::{Digest, Sha256};
 
 use super::{Filter, FilterPlan, PlanInputs};
 use crate::error::ProxyError;
-use crate::scripting::{ScriptDigest, ScriptSource};
+use crate::scripting::{ScriptDigest, ScriptLimits, ScriptSource};
 pub(crate) use replay::CommandMatch;
 pub(crate) use response::ResponseScripts;
 pub(crate) use runtime::ScriptRuntime;
 pub(crate) use state::{HeldScripts, RequestScripts};
 pub(crate) use trial::GuardId;
+
+/// The variable under which the cookies of a request are saved for a response script.
+const COOKIE_VARIABLE: &str = "header:Cookie";
 
 /// The scripts of one Lua filter.
 #[derive(Debug)]
@@ -47,6 +54,10 @@ pub(crate) struct Lua {
     response: Option<ScriptSource>,
     user: Option<String>,
     timeout: Nanos,
+    request_limits: ScriptLimits,
+    response_limits: ScriptLimits,
+    /// Whether a request continues if a command finds the cache unavailable.
+    fails_open: bool,
     reads_body: bool,
     /// Whether the request script names a form of the path, so that it may decide by it.
     names_path: bool,
@@ -73,6 +84,9 @@ impl Lua {
             _ => None,
         });
 
+        let max_memory_bytes = config.max_memory_bytes as usize;
+        let limits = |max_steps| ScriptLimits { max_steps, max_memory_bytes };
+
         Ok(Self {
             rule_scripts: rule_scripts.collect(),
             rule: format!("route {route}, rule {}", inputs.rule.name()),
@@ -84,6 +98,9 @@ impl Lua {
             response: config.response.map(source),
             user: config.user,
             timeout: Nanos(config.timeout_ns),
+            request_limits: limits(config.max_steps),
+            response_limits: limits(config.max_response_steps),
+            fails_open: config.fails_open,
             reads_body: config.body.is_some(),
         })
     }
@@ -154,9 +171,11 @@ fn names_path(script: &str) -> bool {
     variables.iter().any(|(_, variable)| matches!(variable, Variable::Path | Variable::RequestUri))
 }
 
-/// The variables of the request whose names stand between quotes in a script.
+/// The variables of the request whose names stand between quotes in a script, and the cookies if it
+/// names their functions.
 fn named_variables(script: &str) -> Vec<(String, Variable)> {
     let mut names: Vec<_> = script.split(['\'', '"']).collect();
+    names.extend(script.contains(".cookie").then_some(COOKIE_VARIABLE));
     names.sort_unstable();
     names.dedup();
 

@@ -1,9 +1,10 @@
 //! Records what a request script has learned from the cache and the clock, so that a trial run gets
-//! the same results without executing a command.
+//! the same results without repeating a command.
 
 use routing::identity::Pairs;
 
 use super::calls::Arguments;
+use crate::scripting::CommandKind;
 
 /// Maximum size of one run's log. A request keeps it until its end, so this is far less than the
 /// memory of a run. Later calls are not recorded.
@@ -15,6 +16,8 @@ const KEPT_BYTES: usize = 4 << 10;
 #[derive(Debug, Default)]
 pub(super) struct CallLog {
     pub(super) is_recording: bool,
+    /// Whether the run has ended at its next command, because the cache was unavailable.
+    pub(super) has_met_outage: bool,
     /// The command that awaits its reply. Each argument has its length before it.
     pending: Vec<u8>,
     /// Each command in the encoding of `pending`, and its reply.
@@ -29,20 +32,36 @@ pub(crate) enum CommandMatch {
     Exact,
     /// The arguments may differ, as those of a counter for each path do.
     Name,
+    /// Other arguments are allowed where they cannot hide a denial: a lookup is executed, and a blind
+    /// write is left out. One request cannot have both, since the lookup may be meant to see that write.
+    Harmless,
+}
+
+/// How a command gets its reply.
+pub(super) enum Replayed<'a> {
+    /// The real run has got this reply.
+    Reply(&'a [u8]),
+    /// The command is sent to the cache.
+    Execute,
+    /// The real run has found the cache unavailable at this point.
+    Unavailable,
+    /// The trial run ends, since the script could catch an error and let the request pass.
+    Missing,
 }
 
 /// A trial run's position in the log of the real run.
-pub(super) struct Replay<'a> {
-    log: &'a CallLog,
+pub(super) struct Replay {
     matching: CommandMatch,
     next_command: usize,
     next_time: usize,
+    /// The kind of the commands that have differed from the recorded ones, also in earlier trials.
+    pub(super) deviation: Option<CommandKind>,
 }
 
 /// What a run does with a log.
 pub(super) enum LogAccess<'a> {
     Record(&'a mut CallLog),
-    Replay(Replay<'a>),
+    Replay(&'a CallLog, &'a mut Replay),
 }
 
 impl CallLog {
@@ -52,6 +71,7 @@ impl CallLog {
         }
 
         self.is_recording = false;
+        self.has_met_outage = false;
         self.pending.clear();
         self.commands.clear();
         self.times.clear();
@@ -86,22 +106,49 @@ impl CallLog {
     }
 }
 
-impl<'a> Replay<'a> {
-    pub(super) fn new(log: &'a CallLog, matching: CommandMatch) -> Self {
-        Self { log, matching, next_command: 0, next_time: 0 }
+impl Replay {
+    pub(super) fn new(matching: CommandMatch) -> Self {
+        Self { matching, next_command: 0, next_time: 0, deviation: None }
     }
 
-    /// The reply of the next recorded command, if `command` matches that.
-    pub(super) fn reply_to(&mut self, command: Arguments<'_>) -> Option<&'a [u8]> {
-        let (recorded, reply) = self.log.commands.iter().nth(self.next_command)?;
+    /// Compares a command with the next one of `log`.
+    pub(super) fn reply_to<'a>(
+        &mut self,
+        log: &'a CallLog,
+        command: Arguments<'_>,
+        kind: CommandKind,
+    ) -> Replayed<'a> {
+        let next = log.commands.iter().nth(self.next_command);
         self.next_command += 1;
 
+        match next {
+            Some((recorded, reply)) if self.matches(recorded, command) => Replayed::Reply(reply),
+            None if log.has_met_outage && log.is_recording => Replayed::Unavailable,
+            _ => self.deviate(kind),
+        }
+    }
+
+    fn matches(&self, recorded: &[u8], command: Arguments<'_>) -> bool {
         let mut recorded = decode_arguments(recorded);
-        let is_match = match self.matching {
-            CommandMatch::Exact => recorded.eq(command.iter()),
-            CommandMatch::Name => recorded.next()?.eq_ignore_ascii_case(command.get(0)?),
-        };
-        is_match.then_some(reply)
+        match self.matching {
+            CommandMatch::Exact | CommandMatch::Harmless => recorded.eq(command.iter()),
+            CommandMatch::Name => {
+                let names = recorded.next().zip(command.get(0));
+                names.is_some_and(|(one, other)| one.eq_ignore_ascii_case(other))
+            }
+        }
+    }
+
+    fn deviate(&mut self, kind: CommandKind) -> Replayed<'static> {
+        let is_only_kind = *self.deviation.get_or_insert(kind) == kind;
+
+        match (self.matching, kind) {
+            (CommandMatch::Harmless, CommandKind::Lookup) if is_only_kind => Replayed::Execute,
+            (CommandMatch::Harmless, CommandKind::BlindWrite) if is_only_kind => {
+                Replayed::Reply(b"")
+            }
+            _ => Replayed::Missing,
+        }
     }
 }
 
@@ -116,8 +163,8 @@ impl LogAccess<'_> {
                 }
                 now
             }
-            Self::Replay(replay) => {
-                let recorded = replay.log.times.get(replay.next_time);
+            Self::Replay(log, replay) => {
+                let recorded = log.times.get(replay.next_time);
                 replay.next_time += 1;
                 recorded.copied().unwrap_or(now)
             }

@@ -9,20 +9,19 @@ use http_codec::Framing;
 use super::Lua;
 use super::edits::RequestHost;
 use super::execution::{Allowance, CommandDenial, Execution, RunError, Step};
+use super::outage::FailedCommand;
 use super::replay::LogAccess;
 use super::runtime::{FailedRun, ScriptRuntime};
 use super::state::{RequestScripts, Run, Stage};
 use super::trial::may_need_trials;
 use crate::error::ProxyError;
-use crate::exchange::{Exchange, FOREVER, Wait};
+use crate::exchange::{Exchange, ExchangeId, FOREVER, Wait};
 use crate::filter::{FilterPlan, FilterState, Verdict};
 use crate::filtering::FilterRuntime;
 use crate::phases::Stop;
 use crate::rule_phases::{PhaseContext, PhaseResult};
 use crate::scripting::{CommandSender, ScriptWaiter};
 
-/// CPU time of one run.
-const MAX_CPU_TIME: Nanos = Nanos(10 * Nanos::MILLISECOND.0);
 /// Capacity that the buffer for the results of functions keeps, as after `req.body()`.
 const KEPT_TEXT_BYTES: usize = 64 << 10;
 
@@ -60,10 +59,12 @@ impl FilterRuntime {
                 Poll::Ready(Ok(())) => {}
             }
 
-            if let Some(runtime) = &mut self.services.scripts
-                && let Err(error) = runtime.judge_readings(cx, run)
-            {
-                return Verdict::Fail(error);
+            if let Some(runtime) = &mut self.services.scripts {
+                match runtime.judge_readings(cx, run) {
+                    Poll::Pending => return Verdict::Script(run.deadline),
+                    Poll::Ready(Err(error)) => return Verdict::Fail(error),
+                    Poll::Ready(Ok(())) => {}
+                }
             }
             run.is_applied = true;
             if run.edits.response_headers().is_none() {
@@ -113,7 +114,15 @@ impl FilterRuntime {
         let outcome = std::task::ready!(runtime.resume(cx, scripts, run));
         runtime.release_text();
 
-        let result = outcome.as_ref().map_err(RunError::cause).copied();
+        run.log.has_met_outage = runtime.fails_open(run, &outcome, cx.now.mono);
+        let result = if run.log.has_met_outage {
+            // Trial runs may follow.
+            run.deadline = cx.now.mono.after(run.filter.timeout);
+            Ok(())
+        } else {
+            outcome.as_ref().map_err(RunError::cause).copied()
+        };
+
         let execution = match std::mem::replace(&mut run.stage, Stage::Ended(result)) {
             Stage::Running(execution) => Some(execution),
             _ => None,
@@ -158,6 +167,27 @@ impl ScriptRuntime {
         self.text.shrink_to(KEPT_TEXT_BYTES);
     }
 
+    /// Whether `failOpen` passes the request of a run that has ended with `outcome`.
+    fn fails_open(&mut self, run: &Run, outcome: &Result<(), RunError>, now: Nanos) -> bool {
+        if !run.filter.fails_open {
+            return false;
+        }
+
+        match (outcome, run.called_at) {
+            (Ok(()), Some(_)) => {
+                self.outage.end();
+                false
+            }
+            (Err(error), Some(sent_at)) if error.is_outage() => {
+                let timeout = run.filter.timeout;
+                self.outage.confirm(FailedCommand { sent_at, deadline: run.deadline, timeout }, now)
+            }
+            // The command was skipped in a known outage.
+            (Err(error), None) => error.is_outage(),
+            _ => false,
+        }
+    }
+
     /// Begins or continues a run that has not ended.
     fn resume(
         &mut self,
@@ -166,9 +196,19 @@ impl ScriptRuntime {
         run: &mut Run,
     ) -> Poll<Result<(), RunError>> {
         let id = cx.routed.incoming.id;
-        let Run { filter, deadline, stage, edits, log, has_called, .. } = run;
+        let Run { filter, deadline, stage, edits, log, called_at, is_overdue, .. } = run;
         if cx.now.mono >= *deadline {
-            return Poll::Ready(Err(RunError::Timeout));
+            match &*stage {
+                Stage::Running(execution) => {
+                    return Poll::Ready(Err(execution.timeout_error(filter.fails_open)));
+                }
+                // An outage fills the pool. The script must still run up to its first command.
+                _ if filter.fails_open && !*is_overdue => {
+                    *is_overdue = true;
+                    *deadline = cx.now.mono.after(filter.timeout);
+                }
+                _ => return Poll::Ready(Err(RunError::Timeout)),
+            }
         }
 
         if let (Stage::New | Stage::Queued, Some(source)) = (&*stage, &filter.request) {
@@ -179,16 +219,14 @@ impl ScriptRuntime {
             log.is_recording = filter.user.is_some() && may_need_trials(cx, filter);
             edits.start.seed = cx.random.next();
             scripts.copy_vars(&mut edits.start.vars);
-            *stage = Stage::Running(Execution::begin(&self.pool, source, edits.start.seed)?);
+
+            let seed = edits.start.seed;
+            let execution = Execution::begin(&self.pool, source, seed, filter.request_limits)?;
+            *stage = Stage::Running(execution);
         }
         let Stage::Running(execution) = stage else { return Poll::Ready(Ok(())) };
 
-        let sender = |user| CommandSender { user, deadline: *deadline, waiter: ScriptWaiter(id) };
-        let allowance = Allowance {
-            max_cpu_time: MAX_CPU_TIME,
-            may_pause: true,
-            commands: filter.user.as_deref().map(sender).ok_or(CommandDenial::NoUser),
-        };
+        let allowance = Allowance { may_pause: true, commands: filter.sender(id, *deadline) };
         let mut host = RequestHost {
             request: cx.client_request(),
             body: cx.exchange.whole_body().filter(|_| filter.reads_body),
@@ -196,16 +234,32 @@ impl ScriptRuntime {
             edits,
             log: LogAccess::Record(log),
             variables: &mut self.variables,
-            may_reroute: filter.may_reroute,
+            lines: Some(&mut self.script_lines),
+            lua: filter,
+            skips_commands: *is_overdue
+                && called_at.is_none()
+                && self.outage.is_current(filter.timeout, cx.now.mono),
             now: cx.now,
         };
 
         match execution.resume(&mut host, allowance, &mut self.text)? {
             Step::Done => return Poll::Ready(Ok(())),
             Step::Paused => self.paused.push_back(id),
-            Step::AwaitsReply => *has_called = true,
+            Step::AwaitsReply => *called_at = Some(cx.now.mono),
         }
         Poll::Pending
+    }
+}
+
+impl Lua {
+    /// The sender of the request script's commands.
+    pub(super) fn sender(
+        &self,
+        id: ExchangeId,
+        deadline: Nanos,
+    ) -> Result<CommandSender<'_>, CommandDenial> {
+        let user = self.user.as_deref().ok_or(CommandDenial::NoUser)?;
+        Ok(CommandSender { user, deadline, waiter: ScriptWaiter(id) })
     }
 }
 

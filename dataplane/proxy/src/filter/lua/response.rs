@@ -3,18 +3,20 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use base::time::{Nanos, Now};
+use base::time::Now;
 use routing::identity::Pairs;
 use store::tap::printable;
 
-use super::Lua;
 use super::calls::{Arguments, CallError, EditBudget, Host, Returned};
 use super::edits::read_for_script;
 use super::execution::{Allowance, CommandDenial, Execution};
+use super::log::LogBudget;
 use super::runtime::{FailedRun, ScriptRuntime};
 use super::state::RequestScripts;
+use super::{COOKIE_VARIABLE, Lua, listings};
 use crate::HttpProxy;
 use crate::body_stream::Source;
+use crate::cache::Lines;
 use crate::error::ProxyError;
 use crate::error_response;
 use crate::exchange::{Exchange, ExchangeId};
@@ -22,10 +24,6 @@ use crate::filter::{FilterPlan, Filtering, Origin, ResponseContext, remove_lines
 use crate::responder::Responder;
 use crate::rule_phases::PhaseContext;
 use crate::scripting::{ScriptFunction, ScriptSource};
-
-/// CPU time of one run. A response script cannot pause, so it gets no more than the time slices that
-/// request scripts have in one event loop iteration.
-const MAX_CPU_TIME: Nanos = Nanos(250_000);
 
 /// The response scripts that are due for one request. Its buffers are reused.
 #[derive(Debug, Default)]
@@ -57,6 +55,7 @@ struct ResponseHost<'a, 'r> {
     scripts: &'a RequestScripts,
     saved: &'a Pairs,
     budget: EditBudget,
+    lines: &'a mut LogBudget,
     now: Now,
 }
 
@@ -124,15 +123,22 @@ impl FilterPlan {
         let Some(mut runtime) = cx.services.scripts.take() else { return };
 
         let own_saved = std::mem::take(&mut cx.state.scripts.saved);
+        let mut lines = std::mem::take(&mut runtime.script_lines);
         let carried = scripts.carried.borrow();
         let earlier = carried.iter().map(|script| (&script.lua, &script.saved));
         let own = self.lua_filters().take(cx.state.scripts.reached).map(|lua| (lua, &own_saved));
 
         for (lua, saved) in earlier.chain(own) {
             let Some(source) = &lua.response else { continue };
-            let budget = EditBudget::default();
-            let mut host =
-                ResponseHost { cx: &mut *cx, lua, scripts: &scripts, saved, budget, now };
+            let mut host = ResponseHost {
+                cx: &mut *cx,
+                lua,
+                scripts: &scripts,
+                saved,
+                budget: EditBudget::default(),
+                lines: &mut lines,
+                now,
+            };
 
             if let Err(failed) = runtime.run_response(source, &mut host) {
                 scripts.set_failure(runtime.report(&failed, now.mono));
@@ -141,6 +147,7 @@ impl FilterPlan {
             }
         }
 
+        runtime.script_lines = lines;
         cx.state.scripts.saved = own_saved;
         cx.services.scripts = Some(runtime);
     }
@@ -156,13 +163,9 @@ impl ScriptRuntime {
         let failed = |line, error| FailedRun { rule: &lua.rule, script: "response", line, error };
 
         let seed = host.cx.state.scripts.seed;
-        let mut execution =
-            Execution::begin(&self.pool, source, seed).map_err(|it| failed(0, it))?;
-        let allowance = Allowance {
-            max_cpu_time: MAX_CPU_TIME,
-            may_pause: false,
-            commands: Err(CommandDenial::CannotWait),
-        };
+        let mut execution = Execution::begin(&self.pool, source, seed, lua.response_limits)
+            .map_err(|it| failed(0, it))?;
+        let allowance = Allowance { may_pause: false, commands: Err(CommandDenial::CannotWait) };
 
         let Err(error) = execution.resume(host, allowance, &mut self.text) else {
             execution.finish();
@@ -187,6 +190,20 @@ impl Host for ResponseHost<'_, '_> {
                     (name, None) => self.header_or_var(name, text),
                 };
             }
+            ScriptFunction::Cookie => {
+                self.request_variable(COOKIE_VARIABLE.as_bytes(), text)?;
+                return listings::cookie(arguments, text);
+            }
+            ScriptFunction::Cookies => {
+                arguments.none()?;
+                self.request_variable(COOKIE_VARIABLE.as_bytes(), text)?;
+                return Ok(listings::cookies(text));
+            }
+            ScriptFunction::Log => {
+                self.lines.write(&self.lua.rule, arguments.one()?, self.now.mono);
+                return Ok(Returned::Nil);
+            }
+            ScriptFunction::ResponseHeaders => return arguments.none().map(|()| self.headers()),
             ScriptFunction::ResponseStatus => return Ok(Returned::Integer(self.cx.status.into())),
             ScriptFunction::Time => {
                 arguments.none()?;
@@ -215,6 +232,23 @@ impl ResponseHost<'_, '_> {
             self.cx.state.response.add(header.name, value);
         }
         Ok(Returned::Nil)
+    }
+
+    /// Implements `res.headers`, with the lines that `res.get` finds.
+    fn headers(&self) -> Returned {
+        let line_names = |lines| Lines::iter(lines).map(|(name, _)| name);
+        let mut names: Vec<&[u8]> = match self.cx.origin {
+            Origin::Backend(fields, bytes) => fields.iter().map(|it| it.name.of(bytes)).collect(),
+            Origin::Cache(lines) => line_names(lines).collect(),
+            Origin::Filter | Origin::Proxy => Vec::new(),
+        };
+        names.extend(line_names(Lines(self.cx.state.response.added())));
+
+        names.sort_by_cached_key(|name| name.to_ascii_lowercase());
+        names.dedup_by(|one, other| one.eq_ignore_ascii_case(other));
+
+        let lines_of = |name| self.cx.headers(name).map(move |value| (name, value));
+        listings::headers(names.into_iter().flat_map(lines_of))
     }
 
     /// Implements `req.get`.

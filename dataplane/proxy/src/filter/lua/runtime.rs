@@ -14,6 +14,8 @@ use store::tap::printable;
 
 use super::calls::CallError;
 use super::execution::RunError;
+use super::log::LogBudget;
+use super::outage::Outage;
 use crate::error::{ErrorCounts, ProxyError};
 use crate::exchange::{ExchangeId, Wait, Wakeup};
 use crate::phases::Resume;
@@ -38,8 +40,6 @@ const SCRIPTS_PER_GROUP: usize = 4;
 const MIN_IDLE: usize = 4;
 /// Maximum number of unused interpreters that one sweep frees.
 const FREED_PER_SWEEP: usize = 8;
-/// Maximum number of errors that a shard logs per second. The access log has all of them.
-const MAX_LOGGED_PER_SECOND: u32 = 20;
 /// Maximum number of parsed names of variables. The cache is cleared when it is full.
 const MAX_VARIABLE_NAMES: usize = 1_024;
 const MAX_VARIABLE_NAME_BYTES: usize = 256;
@@ -87,9 +87,11 @@ pub(crate) struct ScriptRuntime {
     pub(super) paused: VecDeque<ExchangeId>,
     /// The counters of the proxy's errors.
     pub(super) causes: Arc<ErrorCounts>,
-    /// When the current second of the log's budget ends.
-    log_window_end: Nanos,
-    logged_in_window: u32,
+    /// The budget for errors in the log. The access log has all of them.
+    error_lines: LogBudget,
+    /// The budget of `req.log`.
+    pub(super) script_lines: LogBudget,
+    pub(super) outage: Outage,
 }
 
 impl Pool {
@@ -208,12 +210,7 @@ impl ScriptRuntime {
             _ => self.pool.stats.lua_error.add(1),
         }
 
-        if now >= self.log_window_end {
-            self.log_window_end = now.after(Nanos::SECOND);
-            self.logged_in_window = 0;
-        }
-        if self.logged_in_window < MAX_LOGGED_PER_SECOND {
-            self.logged_in_window += 1;
+        if self.error_lines.admit(now).is_some() {
             tracing::warn!(cause = failed.error.cause().label(), "{failed}");
         }
         failed.to_string()
@@ -275,8 +272,9 @@ impl HttpProxy {
             admitted: None,
             paused: VecDeque::new(),
             causes,
-            log_window_end: Nanos(0),
-            logged_in_window: 0,
+            error_lines: LogBudget::default(),
+            script_lines: LogBudget::default(),
+            outage: Outage::default(),
         }));
     }
 

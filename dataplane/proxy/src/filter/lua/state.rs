@@ -13,12 +13,14 @@ use routing::identity::{Identity, Pairs};
 use super::calls::{Arguments, CallError, token};
 use super::edits::ScriptEdits;
 use super::execution::Execution;
+use super::readings::Readings;
 use super::replay::CallLog;
 use super::response::CarriedScript;
 use super::{GuardId, Lua};
 use crate::error::ProxyError;
 use crate::filter::{FilterPlan, HeaderEdits};
 use crate::observe::access_log::{text, text_field};
+use crate::scripting::CommandKind;
 
 /// Maximum total size of the names and values that a request's scripts pass to `req.set_var`.
 const MAX_VAR_BYTES: usize = 16 << 10;
@@ -39,6 +41,8 @@ pub(crate) struct RequestScripts {
     results: RefCell<Results>,
     /// The response scripts of the rules that the request has left, in their order.
     pub(super) carried: RefCell<Vec<CarriedScript>>,
+    /// The kind of the commands in which trial runs have differed from the real ones.
+    pub(super) deviation: Cell<Option<CommandKind>>,
 }
 
 #[derive(Default)]
@@ -47,7 +51,10 @@ struct Results {
     vars: Pairs,
     /// The names of the request headers that scripts have read.
     read_headers: Pairs,
-    /// The query parameters that scripts have read, with their values.
+    /// Whether a script has listed the request's headers.
+    has_read_all_headers: bool,
+    /// The query parameters that scripts have read, with their values. A whole query has the name
+    /// `&`.
     read_parameters: Pairs,
     /// The edits of all scripts, in their order.
     edits: Pairs,
@@ -75,8 +82,11 @@ pub(super) struct Run {
     pub(super) edits: ScriptEdits,
     /// Empty unless the request may need trial runs.
     pub(super) log: CallLog,
-    /// Whether the script has called a command.
-    pub(super) has_called: bool,
+    pub(super) readings: Readings,
+    /// When the script has sent its latest command, if it has sent any.
+    pub(super) called_at: Option<Nanos>,
+    /// Whether the request has spent its timeout in the queue, and `failOpen` has given it another.
+    pub(super) is_overdue: bool,
     /// Whether a filter has applied the edits since the request last began.
     pub(super) is_applied: bool,
 }
@@ -117,8 +127,9 @@ impl Runs {
                 && !plan.lua_filters().any(|other| other.has_same_request_script(&run.filter))
         };
         let is_edited = |run: &Run| is_removed(run) && lua.replaces(&run.filter);
-        let may_be_repeated =
-            |run: &Run| run.has_called && is_removed(run) && lua.was_absent_from(&run.filter);
+        let may_be_repeated = |run: &Run| {
+            run.called_at.is_some() && is_removed(run) && lua.was_absent_from(&run.filter)
+        };
 
         let found = earlier.iter().position(is_same).or_else(|| earlier.iter().position(is_edited));
         let index = match found {
@@ -145,7 +156,9 @@ impl Runs {
                 stage: Stage::New,
                 edits: ScriptEdits::default(),
                 log: CallLog::default(),
-                has_called: false,
+                readings: Readings::default(),
+                called_at: None,
+                is_overdue: false,
                 is_applied: false,
             }),
         }
@@ -159,7 +172,9 @@ impl Runs {
             run.stage = Stage::New;
             run.edits.clear();
             run.log.clear();
-            run.has_called = false;
+            run.readings = Readings::default();
+            run.called_at = None;
+            run.is_overdue = false;
             run.is_applied = false;
         }
         self.len = 0;
@@ -183,6 +198,15 @@ impl HeldScripts {
     #[inline]
     pub(crate) fn is_active(&self) -> bool {
         self.get().is_some_and(|scripts| scripts.runs.borrow_mut().active().is_some())
+    }
+
+    /// Ends the trial runs that wait, since a reload may have removed their filters. Those that are
+    /// still needed begin again.
+    #[inline]
+    pub(crate) fn end_trials(&self) {
+        if let Some(scripts) = self.get() {
+            scripts.runs.borrow_mut().slots.iter_mut().for_each(|run| run.readings.end_trial());
+        }
     }
 
     /// Keeps the header edits of the rule's scripts for the next rule.
@@ -227,6 +251,7 @@ impl RequestScripts {
     /// Forgets everything. Returns whether the buffers are small enough to be kept.
     fn clear(&self) -> bool {
         self.is_used.set(false);
+        self.deviation.set(None);
         self.runs.borrow_mut().clear();
         self.carried.borrow_mut().clear();
 
@@ -234,6 +259,7 @@ impl RequestScripts {
         results.carried_headers.clear();
         results.passed.clear();
         results.failure = None;
+        results.has_read_all_headers = false;
 
         let Results { vars, read_headers, read_parameters, edits, .. } = results;
         let mut bytes = 0;
@@ -329,9 +355,23 @@ impl RequestScripts {
         Ok(())
     }
 
+    pub(super) fn note_read_of_all_headers(&self) {
+        self.results.borrow_mut().has_read_all_headers = true;
+    }
+
+    /// Records that a script has listed all parameters of `query`, for the response cache.
+    pub(super) fn note_read_of_query(&self, query: &[u8]) {
+        let list = &mut self.results.borrow_mut().read_parameters;
+        if !list.iter().any(|known| known == (&b"&"[..], query)) {
+            list.push(b"&", query);
+        }
+    }
+
     /// Whether a script has read this header of the client.
     pub(crate) fn has_read_header(&self, name: &[u8]) -> bool {
-        self.results.borrow().read_headers.iter().any(|(own, _)| own.eq_ignore_ascii_case(name))
+        let results = self.results.borrow();
+        results.has_read_all_headers
+            || results.read_headers.iter().any(|(own, _)| own.eq_ignore_ascii_case(name))
     }
 
     pub(super) fn extend_cache_key(&self, name: &[u8], value: &[u8]) {

@@ -1,15 +1,15 @@
 //! Asks a request script what it would decide about another path, as a policy is asked.
 //!
-//! A trial run has no effects: its edits and variables are dropped, and its commands get the replies
-//! of the real run. A script that needs another command, fails or runs long gives no answer, which
-//! counts as a denial.
+//! A trial run has no effects: its edits and variables are dropped, and it repeats no write. A script
+//! that needs another write, fails or runs long gives no answer, which counts as a denial.
 
-use base::time::Nanos;
+use std::cell::Cell;
+
 use routing::config::declaration::Guard;
 use routing::route::aliases::Alias;
 
 use super::edits::{RequestHost, RunStart, ScriptEdits};
-use super::execution::{Allowance, CommandDenial, Execution, Step};
+use super::execution::{Allowance, Execution, RunError, Step};
 use super::replay::{CallLog, CommandMatch, LogAccess, Replay};
 use super::runtime::ScriptRuntime;
 use super::state::{RequestScripts, Run};
@@ -18,12 +18,12 @@ use crate::error::ProxyError;
 use crate::filter::FilterPlan;
 use crate::policy::judged_paths::other_readings;
 use crate::rule_phases::PhaseContext;
-use crate::scripting::ScriptDigest;
+use crate::scripting::{ScriptDigest, ScriptLimits};
 use crate::views::{ClientRequest, RequestTarget};
 
-/// CPU time of one trial run. It is less than that of a real run, since a trial cannot pause, and a
-/// client can choose a path that needs a dozen of them.
-const MAX_CPU_TIME: Nanos = Nanos::MILLISECOND;
+/// Maximum steps of a trial run that cannot pause. A client can choose a path that needs a dozen of
+/// them.
+const MAX_UNPAUSED_STEPS: u64 = 600_000;
 
 /// Identifies a guard by a hash of its declared identity, which for a script is its digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +35,15 @@ impl From<Guard<'_>> for GuardId {
     }
 }
 
-/// The request of a trial run.
+/// A trial run that has begun.
+pub(super) struct TrialRun {
+    execution: Execution,
+    scripts: RequestScripts,
+    edits: ScriptEdits,
+    replay: Replay,
+}
+
+/// The request of a trial run that cannot wait.
 #[derive(Clone, Copy)]
 struct Trial<'a> {
     lua: &'a Lua,
@@ -73,44 +81,6 @@ pub(super) fn may_need_trials(cx: &PhaseContext<'_>, lua: &Lua) -> bool {
 }
 
 impl ScriptRuntime {
-    /// Denies a request if its script has read the path, and would decide otherwise about a path to
-    /// which a backend may resolve it.
-    pub(super) fn judge_readings(
-        &mut self,
-        cx: &PhaseContext<'_>,
-        run: &Run,
-    ) -> Result<(), ProxyError> {
-        let reads = run.edits.reads;
-        if !(reads.path || reads.uri) || run.edits.response_headers().is_some() {
-            return Ok(());
-        }
-
-        let request = cx.client_request();
-        let lua = &*run.filter;
-        let matching = CommandMatch::Exact;
-        if reads.path {
-            for path in &other_readings(request.path, cx.routed.preserved_path()) {
-                let request = ClientRequest { path, ..request };
-                self.expect(cx, Trial { lua, request, matching }, run)?;
-            }
-        }
-
-        if reads.uri {
-            let sent = request.uri.path;
-            let mut scratch = Vec::new();
-            let normal = http_codec::path::routable(sent, &mut scratch).unwrap_or(sent);
-            let spelling = (normal != sent).then_some(sent);
-
-            let readings = other_readings(normal, spelling);
-            for path in readings.iter().map(Vec::as_slice).chain(spelling.and(Some(normal))) {
-                let uri = RequestTarget { path, ..request.uri };
-                let request = ClientRequest { uri, ..request };
-                self.expect(cx, Trial { lua, request, matching }, run)?;
-            }
-        }
-        Ok(())
-    }
-
     /// Denies a request if a script of its rule has read the path, and would decide otherwise about
     /// `path`, by which the application routes it.
     pub(crate) fn judge_application_path(
@@ -162,7 +132,7 @@ impl ScriptRuntime {
             }
             self.run_trial(cx, trial, &start, &CallLog::default())
         };
-        edits.filter(ScriptEdits::lets_pass).map(drop).ok_or(ProxyError::Denied)
+        edits?.lets_pass().then_some(()).ok_or(ProxyError::Denied)
     }
 
     /// Denies a request unless the trial sends it where the real run does.
@@ -173,45 +143,104 @@ impl ScriptRuntime {
         trial: Trial<'_>,
         run: &Run,
     ) -> Result<(), ProxyError> {
-        let edits = self
-            .run_trial(cx, trial, &run.edits.start, &run.log)
-            .filter(|edits| edits.has_same_course(&run.edits));
-        edits.map(drop).ok_or(ProxyError::Denied)
+        let edits = self.run_trial(cx, trial, &run.edits.start, &run.log)?;
+        edits.has_same_course(&run.edits).then_some(()).ok_or(ProxyError::Denied)
     }
 
-    /// The edits of a trial run, if it has ended.
+    /// The edits of a trial run that ends at once.
     fn run_trial(
         &mut self,
         cx: &PhaseContext<'_>,
         trial: Trial<'_>,
         start: &RunStart,
         log: &CallLog,
-    ) -> Option<ScriptEdits> {
+    ) -> Result<ScriptEdits, ProxyError> {
         let Trial { lua, request, matching } = trial;
-        let scripts = RequestScripts::with_vars(start.vars.clone());
-        let mut edits = ScriptEdits::default();
+        let max_steps = lua.request_limits.max_steps.min(MAX_UNPAUSED_STEPS);
+        let limits = ScriptLimits { max_steps, ..lua.request_limits };
+        let commands = lua.sender(cx.routed.incoming.id, cx.now.mono);
+
+        let mut run = self.begin_trial(lua, start, matching, limits)?;
+        let allowance = Allowance { may_pause: false, commands };
+        let outcome = self.resume_trial(cx, &mut run, lua, request, log, allowance);
+        run.conclude(lua, log, outcome)
+    }
+
+    pub(super) fn begin_trial(
+        &self,
+        lua: &Lua,
+        start: &RunStart,
+        matching: CommandMatch,
+        limits: ScriptLimits,
+    ) -> Result<TrialRun, ProxyError> {
+        let source = lua.request.as_ref().ok_or(ProxyError::Denied)?;
+        let execution = Execution::begin(&self.pool, source, start.seed, limits);
+
+        Ok(TrialRun {
+            execution: execution.map_err(|error| error.cause())?.uncounted(),
+            scripts: RequestScripts::with_vars(start.vars.clone()),
+            edits: ScriptEdits::default(),
+            replay: Replay::new(matching),
+        })
+    }
+
+    /// Continues a trial run for `request`. `log` is that of the real run.
+    pub(super) fn resume_trial(
+        &mut self,
+        cx: &PhaseContext<'_>,
+        trial: &mut TrialRun,
+        lua: &Lua,
+        request: ClientRequest<'_>,
+        log: &CallLog,
+        allowance: Allowance<'_>,
+    ) -> Result<Step, RunError> {
+        let deviation = request.scripts.map(|scripts| &scripts.deviation);
+        trial.replay.deviation = deviation.and_then(Cell::get);
+
         let mut host = RequestHost {
-            request: ClientRequest { scripts: Some(&scripts), ..request },
+            request: ClientRequest { scripts: Some(&trial.scripts), ..request },
             body: cx.exchange.whole_body().filter(|_| lua.reads_body),
-            scripts: &scripts,
-            edits: &mut edits,
-            log: LogAccess::Replay(Replay::new(log, matching)),
+            scripts: &trial.scripts,
+            edits: &mut trial.edits,
+            log: LogAccess::Replay(log, &mut trial.replay),
             variables: &mut self.variables,
-            may_reroute: lua.may_reroute,
+            lines: None,
+            skips_commands: false,
+            lua,
             now: cx.now,
         };
-        let denial = if lua.user.is_some() { CommandDenial::Trial } else { CommandDenial::NoUser };
-        let allowance =
-            Allowance { max_cpu_time: MAX_CPU_TIME, may_pause: false, commands: Err(denial) };
 
-        let mut execution = Execution::begin(&self.pool, lua.request.as_ref()?, start.seed).ok()?;
-        let step = execution.resume(&mut host, allowance, &mut self.text);
-        execution.discard();
+        let outcome = trial.execution.resume(&mut host, allowance, &mut self.text);
         self.release_text();
 
-        if let Err(error) = &step {
-            tracing::debug!("{}: a second run for another path has failed: {error}", lua.rule);
+        if let Some(deviation) = deviation {
+            deviation.set(trial.replay.deviation);
         }
-        matches!(step, Ok(Step::Done)).then_some(edits)
+        outcome
+    }
+}
+
+impl TrialRun {
+    pub(super) fn timeout_error(&self, lua: &Lua) -> RunError {
+        self.execution.timeout_error(lua.fails_open)
+    }
+
+    /// The edits of a run whose last step has had this `outcome`, or else the error for its request.
+    pub(super) fn conclude(
+        self,
+        lua: &Lua,
+        log: &CallLog,
+        outcome: Result<Step, RunError>,
+    ) -> Result<ScriptEdits, ProxyError> {
+        match outcome {
+            Ok(Step::Done) => Ok(self.edits),
+            Ok(Step::Paused | Step::AwaitsReply) => Err(ProxyError::Denied),
+            Err(error) if error.is_outage() && log.has_met_outage => Ok(self.edits),
+            Err(error) => {
+                tracing::debug!("{}: a second run for another path has failed: {error}", lua.rule);
+                let is_temporary = error.cause() == ProxyError::LuaUnavailable;
+                Err(if is_temporary { ProxyError::LuaUnavailable } else { ProxyError::Denied })
+            }
+        }
     }
 }
