@@ -54,7 +54,7 @@ const LATE_LABELS: &[(&str, &str)] = &[
     ("corelane_queue_attempts_total", "`job_name`; `result`: `succeeded`, `failed`"),
     (
         "corelane_certificate_expiry_timestamp_seconds",
-        "`certificate`: a file, a Secret, `ca:cluster` or `ca:workload`",
+        "`certificate`: a file, a Secret, `client-ca`, `client-ca:HOST`, `client-ca:port-N`, `ca:cluster` or `ca:workload`",
     ),
     ("corelane_http_errors_total", "`cause`, `status`: see [errors](errors.md)"),
     (
