@@ -10,9 +10,11 @@ use super::address::Address;
 use super::server::{Server, SlotRange};
 use crate::restore::words::Words;
 
-/// How long to retry commands that a cluster has rejected, for example during a failover.
+/// How long a cluster may reject all commands, for example during a failover.
 const REDIRECTION_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// Size above which the ordered commands of a slot form another transaction. A server queues at most 1 GiB.
+const MAX_MERGED_BYTES: usize = 16 << 20;
 
 type Node = (String, u16);
 
@@ -36,6 +38,32 @@ impl Unit {
         }
         all.extend(is_transaction.then(|| redis::cmd("EXEC")));
         Self { slot, commands: all }
+    }
+
+    /// One transaction with the commands of `units`, which have the same slot.
+    fn merged<'a>(slot: Option<SlotId>, units: impl Iterator<Item = &'a Self>) -> Self {
+        let mut commands = vec![redis::cmd("MULTI")];
+        commands.extend(units.flat_map(Self::body).cloned());
+        commands.push(redis::cmd("EXEC"));
+
+        Self { slot, commands }
+    }
+
+    /// The commands without MULTI and EXEC.
+    fn body(&self) -> &[Cmd] {
+        match &self.commands[..] {
+            [_multi, body @ .., _exec] => body,
+            single => single,
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        let length = |arg: redis::Arg<&[u8]>| match arg {
+            redis::Arg::Simple(word) => word.len(),
+            _ => 0,
+        };
+
+        self.commands.iter().flat_map(Cmd::args_iter).map(length).sum()
     }
 }
 
@@ -130,7 +158,10 @@ impl Destination {
         let mut replies = Vec::with_capacity(units.len());
         for run in units.chunk_by(|a, b| a.slot.is_some() && b.slot.is_some()) {
             if self.is_cluster() && run[0].slot.is_some() {
-                replies.extend(self.run_in_cluster(run)?);
+                replies.extend(match self.needs_order {
+                    true => self.run_in_order(run)?,
+                    false => self.run_in_cluster(&run.iter().collect::<Vec<_>>())?,
+                });
                 continue;
             }
             if self.is_cluster() {
@@ -148,11 +179,49 @@ impl Destination {
         Ok(replies)
     }
 
-    fn run_in_cluster(&mut self, units: &[Unit]) -> Result<Vec<Value>, String> {
-        let deadline = Instant::now() + REDIRECTION_TIMEOUT;
+    /// Runs the units of each slot as one transaction. When a move of the slot is cancelled, a primary
+    /// could otherwise redirect a write and then execute a later one.
+    fn run_in_order(&mut self, mut units: &[Unit]) -> Result<Vec<Value>, String> {
+        let mut replies = Vec::with_capacity(units.len());
+
+        while !units.is_empty() {
+            let mut bytes = 0;
+            let fits = |unit: &&Unit| {
+                bytes += unit.bytes();
+                bytes <= MAX_MERGED_BYTES
+            };
+            let (round, rest) = units.split_at(units.iter().take_while(fits).count().max(1));
+
+            let mut by_slot: BTreeMap<Option<SlotId>, Vec<&Unit>> = BTreeMap::new();
+            round.iter().for_each(|unit| by_slot.entry(unit.slot).or_default().push(unit));
+            let merged: BTreeMap<Option<SlotId>, Unit> = by_slot
+                .iter()
+                .filter(|(_, own)| own.len() > 1)
+                .map(|(slot, own)| (*slot, Unit::merged(*slot, own.iter().copied())))
+                .collect();
+
+            let sent: Vec<&Unit> =
+                by_slot.iter().map(|(slot, own)| merged.get(slot).unwrap_or(own[0])).collect();
+            let mut results = BTreeMap::new();
+            for ((slot, own), reply) in by_slot.iter().zip(self.run_in_cluster(&sent)?) {
+                results.insert(*slot, split_reply(own, reply).into_iter());
+            }
+
+            replies.extend(round.iter().filter_map(|unit| results.get_mut(&unit.slot)?.next()));
+            units = rest;
+        }
+        Ok(replies)
+    }
+
+    /// Runs units in any order, and follows their redirections.
+    fn run_in_cluster(&mut self, units: &[&Unit]) -> Result<Vec<Value>, String> {
         let mut done: Vec<Option<Value>> = vec![None; units.len()];
-        while done.iter().any(Option::is_none) {
-            let mut rejected = BTreeSet::new();
+        let mut deadline: Option<Instant> = None;
+
+        loop {
+            let may_retry = deadline.is_none_or(|deadline| Instant::now() < deadline);
+            let mut redirects = BTreeMap::new();
+
             for (node, server) in &mut self.primaries {
                 let owns = |slot: SlotId| {
                     self.ranges[self.range_of[usize::from(slot.get())]].primary == *node
@@ -160,26 +229,72 @@ impl Destination {
                 let own: Vec<usize> = (0..units.len())
                     .filter(|n| done[*n].is_none() && units[*n].slot.is_some_and(owns))
                     .collect();
+
                 for (&n, replies) in
-                    own.iter().zip(exchange(server, own.iter().map(|n| &units[*n]))?)
+                    own.iter().zip(exchange(server, own.iter().map(|n| units[*n]))?)
                 {
-                    if replies.iter().any(is_redirection) && Instant::now() < deadline {
-                        rejected.insert(units[n].slot);
-                    } else if self.needs_order && rejected.contains(&units[n].slot) {
-                        last_reply(server, &units[n], replies)?;
-                        return Err("a cancelled move of slots has reordered two writes; import again with --replace".into());
+                    if may_retry && replies.iter().any(is_redirection) {
+                        redirects.extend(units[n].slot.zip(replies.iter().find_map(moved_to)));
                     } else {
-                        done[n] = Some(last_reply(server, &units[n], replies)?);
+                        done[n] = Some(last_reply(server, units[n], replies)?);
+                        deadline = None;
                     }
                 }
             }
-            if !rejected.is_empty() {
-                std::thread::sleep(RETRY_DELAY);
-                self.read_slots()?;
+
+            if done.iter().all(Option::is_some) {
+                return Ok(done.into_iter().flatten().collect());
+            }
+
+            deadline.get_or_insert_with(|| Instant::now() + REDIRECTION_TIMEOUT);
+            std::thread::sleep(RETRY_DELAY);
+            self.read_slots()?;
+            self.follow_redirects(redirects);
+        }
+    }
+
+    /// Sends each slot to the node that MOVED has named, since the seed may learn of a move late.
+    fn follow_redirects(&mut self, redirects: BTreeMap<SlotId, Node>) {
+        for node in redirects.values().collect::<BTreeSet<_>>() {
+            // The node may have failed since. Its slots then stay with the owner that the seed names.
+            if !self.primaries.contains_key(node)
+                && let Ok(server) = Server::connect(&self.address.of_peer(&node.0, node.1))
+            {
+                self.primaries.insert(node.clone(), server);
             }
         }
-        Ok(done.into_iter().flatten().collect())
+
+        for (slot, primary) in redirects {
+            if self.primaries.contains_key(&primary) {
+                let slot = usize::from(slot.get());
+                self.range_of[slot] = self.ranges.len();
+                self.ranges.push(SlotRange { first: slot, last: slot, primary });
+            }
+        }
     }
+}
+
+/// Divides the `reply` of a transaction that was merged from `units`.
+fn split_reply(units: &[&Unit], reply: Value) -> Vec<Value> {
+    if units.len() == 1 {
+        return vec![reply];
+    }
+
+    let mut items = reply.into_sequence().unwrap_or_default().into_iter();
+    let reply_of = |unit: &&Unit| match unit.body().len() {
+        1 => items.next().unwrap_or_default(),
+        count => Value::Array(items.by_ref().take(count).collect()),
+    };
+    units.iter().map(reply_of).collect()
+}
+
+/// The node that a MOVED error names.
+fn moved_to(reply: &Value) -> Option<Node> {
+    let Value::ServerError(error) = reply else { return None };
+    let (_slot, address) = error.details().filter(|_| error.code() == "MOVED")?.split_once(' ')?;
+    let (host, port) = address.rsplit_once(':')?;
+
+    Some((host.to_owned(), port.parse().ok()?))
 }
 
 /// Sends single commands and transactions in one pipeline, and returns the replies of each.

@@ -103,8 +103,9 @@ impl KeyScan {
             commands.cmd("TYPE").arg(&key[..]);
             commands.cmd("PTTL").arg(&key[..]);
         }
-        let mut replies = self.server.ask(&mut commands)?.into_iter();
+        // A later time would lengthen each TTL by the round trip.
         let now = now().0;
+        let mut replies = self.server.ask(&mut commands)?.into_iter();
         let mut found = Vec::with_capacity(keys.len());
         for key in keys {
             let kind = string(self.server.check(replies.next().unwrap_or_default())?);
@@ -161,7 +162,8 @@ impl KeyScan {
                 }
             }
         }
-        let (replies, now) = (self.server.ask(&mut commands)?, now().0);
+        let now = now().0;
+        let replies = self.server.ask(&mut commands)?;
         let hashes = entries.iter_mut().filter_map(|entry| match &mut entry.value {
             Held::Hash(fields) => Some(fields),
             _ => None,
