@@ -1,8 +1,9 @@
 //! Applies `maxmemory-clients` to replies that have not reached the shard of their client yet.
 //!
 //! That shard can count a reply only when it arrives, and a home may build thousands before. So homes
-//! count long replies in a total of the node. While that total exceeds the limit, they discard the
-//! replies of large clients, and the shards of those clients close them.
+//! count long replies in a total of the node, and hold forwarded commands while it is high. The part of a
+//! group and a replica's reads cannot wait. If they exceed the limit, the replies of large clients are
+//! discarded, and the shards of those clients close them.
 
 #![forbid(unsafe_code)]
 
@@ -19,6 +20,8 @@ const MIN_DISCARDED_BYTES: usize = STEP_BYTES;
 /// A client with the limit divided by this value is closed as soon as the total exceeds the limit.
 /// Smaller clients are closed only above one and a half times the limit.
 const LARGE_CLIENT_DIVISOR: usize = 8;
+/// Forwarded commands wait while the total exceeds the limit divided by this value.
+const HOLD_DIVISOR: usize = 16;
 
 /// The share of one message's replies in the node's total. Dropping it releases the share.
 #[derive(Debug, Default)]
@@ -53,6 +56,15 @@ impl Drop for TransitCharge {
 }
 
 impl Shard {
+    /// Whether forwarded commands must wait until earlier replies have reached their clients' shards.
+    #[inline]
+    pub fn is_transit_full(&self) -> bool {
+        let total = |budget: &MemoryBudget| budget.replies_in_transit.0.load(Ordering::Relaxed);
+        let bytes = self.budget.as_deref().map_or(0, total);
+
+        bytes > 0 && bytes > self.settings.client_memory_limit() as usize / HOLD_DIVISOR
+    }
+
     /// Whether a client with `client_bytes` of charged replies must lose them and be closed.
     pub fn must_discard_replies(&self, client_bytes: usize) -> bool {
         let limit = self.settings.client_memory_limit() as usize;

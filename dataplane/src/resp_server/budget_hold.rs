@@ -55,7 +55,7 @@ impl NodeHolds {
         self.0.fetch_add(new.weight().wrapping_sub(old.weight()), Ordering::Relaxed);
     }
 
-    fn strictest(&self) -> Hold {
+    pub(super) fn strictest(&self) -> Hold {
         let counts = self.0.load(Ordering::Relaxed);
         let levels = [Hold::All, Hold::Publishers, Hold::LongReplies];
 

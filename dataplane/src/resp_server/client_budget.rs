@@ -234,6 +234,12 @@ impl ClientBudget {
         self.limit > 0
     }
 
+    /// The node's budget in bytes; 0 is no limit.
+    #[inline]
+    pub(super) fn limit(&self) -> usize {
+        self.limit
+    }
+
     /// Shortens the wait of a shard that must close clients if those of another shard grow, or
     /// whose proxy has clients to close.
     #[inline]

@@ -13,10 +13,12 @@ use shards::ids::ShardId;
 use shards::reply::Reply;
 use shards::reply_queue::{ReplyQueue, Seq};
 use shards::session::Session;
+use shards::time::Nanos;
 use shards::timer_wheel::TimerId;
 
 use super::blocking::guard::{GuardObserver, WaitGuard};
 use super::cross_shard::in_flight::{InFlight, QueuedRequest};
+use super::cross_shard::pipeline_window::{PipelineWindow, Progress};
 use super::drain::ClientDrain;
 use super::execute::batch::Fault;
 use super::input::input_buffer::Input;
@@ -102,6 +104,7 @@ pub(super) struct Conn {
     /// running multi-shard operation.
     pub(super) held_pushes: Option<Box<Reply>>,
     pub(super) in_flight: InFlight,
+    pub(super) pipeline_window: PipelineWindow,
     /// Tells other shards whether the client still waits. Created for its first blocking command there.
     pub(super) wait_guard: Option<WaitGuard>,
     /// Memory of the client's last blocking command. It is held while the gate is `Blocked`.
@@ -172,6 +175,7 @@ impl Conn {
             order: ReplyQueue::default(),
             held_pushes: None,
             in_flight: InFlight::default(),
+            pipeline_window: PipelineWindow::default(),
             wait_guard: None,
             blocked_bytes: 0,
             queued: VecDeque::new(),
@@ -217,10 +221,23 @@ impl Conn {
             + self.held_pushes.as_ref().map_or(0, |held| held.large_value_bytes())
     }
 
+    /// How many of `wanted` pipelined requests may join a group, if `maxmemory-clients` is `limit`.
+    #[inline]
+    pub(super) fn admit_to_group(&mut self, wanted: usize, limit: usize) -> usize {
+        if limit == 0 {
+            return wanted;
+        }
+
+        let reply_bytes = self.sent + (self.reply.len() + self.order.len()) as u64;
+        let progress =
+            Progress { commands: self.session.commands as u32, reply_bytes: reply_bytes as u32 };
+        self.pipeline_window.admit(wanted, progress, limit)
+    }
+
     /// Begins the wait of a blocking command on another shard, which gets the returned observer.
-    pub(super) fn begin_remote_wait(&mut self, driver: &impl Driver) -> GuardObserver {
+    pub(super) fn begin_remote_wait(&mut self, driver: &impl Driver, now: Nanos) -> GuardObserver {
         let key = self.key;
-        self.wait_guard.get_or_insert_with(|| WaitGuard::new(driver, key)).begin_wait()
+        self.wait_guard.get_or_insert_with(|| WaitGuard::new(driver, key)).begin_wait(now)
     }
 
     /// Whether the remaining requests are useless without a client. An export has no receiver, and a

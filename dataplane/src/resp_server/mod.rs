@@ -47,6 +47,7 @@ use shards::ids::{ClientId, ShardId};
 use shards::multi_shard::{SendTask, SendTaskReply, TaskReply};
 use shards::pubsub::Publication;
 use shards::reply_queue::Seq;
+use shards::reply_transit::TransitCharge;
 use shards::script::Script;
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
@@ -200,6 +201,8 @@ pub enum Message {
     /// Closes a client of the receiver, whose reply the sender has discarded because of
     /// `maxmemory-clients`.
     EvictClient(ConnKey),
+    /// Follows the long replies of a client's commands that had to wait, and carries their charge.
+    RepliesSent(ConnKey, TransitCharge),
     /// Unblocks a blocked command, unless it already has a reply.
     EndWait(ConnKey, Seq, WaitEnd),
     /// Adds a multi-shard blocking command to the wait queues of these keys.

@@ -239,6 +239,9 @@ impl RespServer {
             return;
         }
         cx.refresh_settings(); // a command of this turn may have changed them
+        if self.cross.as_ref().is_some_and(|cross| !cross.held.is_empty()) {
+            self.resume_held_clients(cx);
+        }
         self.step_tasks(cx);
         // Running one connection may make others runnable.
         while let Some(cross) = &mut self.cross {

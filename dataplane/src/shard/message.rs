@@ -102,7 +102,7 @@ pub struct CommandBatch {
     pub ends: Vec<ReplyEnd>,
     /// Large reply values, with the offsets in `replies` at which they are inserted.
     pub lent: Vec<(usize, ExportedBlob)>,
-    /// Counts the replies that travel beside the batch against `maxmemory-clients`.
+    /// Counts the replies in the batch and beside it against `maxmemory-clients`.
     pub transit: TransitCharge,
     /// Rate limit checks, each with the place of its bucket's name in `bytes`.
     checks: Vec<(Span, RemoteCheck)>,

@@ -12,7 +12,7 @@
 use crate::command::{Args, CommandSpec, OwnedArgs};
 use crate::ids::{DbId, ShardId};
 use crate::partition::Partition;
-use crate::reply::Protocol;
+use crate::reply::{Protocol, Reply};
 use crate::slot::slot_of;
 
 use super::merge;
@@ -40,6 +40,7 @@ pub(super) struct FirstKey {
     coordinator: ShardId,
     /// Empty once the search has ended.
     homes: Vec<HomeKeys>,
+    is_cancelled: bool,
 }
 
 impl FirstKey {
@@ -64,7 +65,19 @@ impl FirstKey {
             }
         }
 
-        (!homes.is_empty()).then(|| Self { spec, args: args.to_owned(), db, coordinator, homes })
+        (!homes.is_empty()).then(|| Self {
+            spec,
+            args: args.to_owned(),
+            db,
+            coordinator,
+            homes,
+            is_cancelled: false,
+        })
+    }
+
+    /// Makes the command end with a null after its search, unless that has already ended.
+    pub(super) fn cancel(&mut self) {
+        self.is_cancelled = true;
     }
 
     pub(super) fn start(&self) -> Parts {
@@ -82,6 +95,12 @@ impl FirstKey {
         let homes = std::mem::take(&mut self.homes);
         if homes.is_empty() {
             return StageOutcome::Reply(replies.next().unwrap_or_else(|| missing_reply(protocol)));
+        }
+
+        if self.is_cancelled {
+            let mut null = Reply::new(protocol);
+            null.null_array();
+            return StageOutcome::Reply(null);
         }
 
         // Without any key, the command still checks its options and encodes its null reply.

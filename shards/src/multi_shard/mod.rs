@@ -429,6 +429,11 @@ impl MultiShardOp {
         self.items.iter().any(OpCommand::is_script)
     }
 
+    /// Makes a pop such as BLPOP take no element, unless its last step is already under way.
+    pub fn cancel_pop(&mut self) {
+        self.items.iter_mut().for_each(OpCommand::cancel_pop);
+    }
+
     /// The operation's commands, for statistics.
     pub fn commands(&self) -> impl Iterator<Item = &'static CommandSpec> {
         self.items.iter().map(OpCommand::spec)

@@ -481,6 +481,14 @@ impl OpCommand {
         matches!(self, Self::Staged(_, staged) if matches!(**staged, StagedCommand::Script(_)))
     }
 
+    pub(super) fn cancel_pop(&mut self) {
+        if let Self::Staged(_, staged) = self
+            && let StagedCommand::FirstKey(pop) = &mut **staged
+        {
+            pop.cancel();
+        }
+    }
+
     /// Starts the command and returns its first sub-commands.
     pub(super) fn start(&mut self) -> Parts {
         match self {

@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use shards::time::Nanos;
 
-use super::scene::{Peer, Placement, Scene, with_each_placement, with_placement};
+use super::scene::{Peer, Placement, SHARDS, Scene, with_each_placement, with_placement};
 
 const BUDGET_BYTES: usize = 256 << 10;
 
@@ -75,6 +75,48 @@ fn a_pipeline_of_long_replies_waits_for_its_reader() {
     with_long_list(|scene, admin, reader| {
         assert_eq!(scene.receive(reader, 20).len(), 20);
         assert_eq!(evicted_clients(scene, admin), "0");
+    });
+}
+
+/// Runs `test` with a list of 50 KB on each shard, and clients on the first shard.
+fn with_spread_lists(readers: usize, test: impl Fn(&mut Scene<'_>, &[Peer], [String; SHARDS])) {
+    with_placement(Placement::Spread, 0..2, |scene| {
+        let admin = scene.connect();
+        let connect = |_| scene.connect_to_each_shard().into_iter().next().unwrap();
+        let readers: Vec<Peer> = (0..readers).map(connect).collect();
+
+        let lists: [String; SHARDS] = std::array::from_fn(|shard| Scene::key_on("list", shard));
+        for list in &lists {
+            scene.pipeline(&admin, &vec![format!("RPUSH {list} {}", "v".repeat(5_000)); 10]);
+        }
+        limit_clients(scene, &admin);
+
+        test(scene, &readers, lists.map(|list| format!("LRANGE {list} 0 -1")));
+        assert_eq!(evicted_clients(scene, &admin), "0", "{}", scene.label);
+    });
+}
+
+#[test]
+#[ignore = "ci: slow"]
+fn long_replies_of_other_shards_wait_for_their_reader() {
+    with_spread_lists(1, |scene, readers, [_, second, third]| {
+        // The first pipeline could travel in one group, and the second one in one batch.
+        for pipeline in [[&second, &third].repeat(20), [&second].repeat(40)] {
+            let replies = scene.pipeline(&readers[0], &pipeline);
+            assert!(replies.iter().all(|reply| reply.len() > 50_000), "{}", scene.label);
+        }
+    });
+}
+
+#[test]
+#[ignore = "ci: slow"]
+fn many_readers_of_another_shard_take_turns() {
+    with_spread_lists(40, |scene, readers, [_, second, _]| {
+        readers.iter().for_each(|reader| scene.send(reader, &[&second]));
+
+        for reader in readers {
+            assert!(scene.receive(reader, 1)[0].len() > 50_000, "{}", scene.label);
+        }
     });
 }
 

@@ -111,13 +111,43 @@ fn a_forwarded_pop_is_dropped_if_its_client_has_sent_eof_while_the_home_was_busy
 
 #[test]
 #[ignore = "ci: slow"]
+fn a_pop_does_not_run_after_its_waiting_client_has_left() {
+    with_placement(Placement::Spread, 0..12, |scene| {
+        let [_, worker, producer] = scene.connect_to_each_shard();
+        let queue = Scene::key_on("queue", 0);
+        let keys = match scene.world.rng.chance(66) {
+            true => format!("{} {queue}", Scene::key_on("empty", 2)),
+            false => queue.clone(),
+        };
+        scene.call(&producer, &format!("RPUSH {queue} job"));
+
+        scene.stall_home(&queue);
+        scene.block(&worker, &format!("BLPOP {keys} 0"));
+        if scene.world.rng.chance(50) {
+            scene.reset(&worker);
+        } else {
+            scene.world.node.net.borrow_mut().advance(Nanos(20 * Nanos::MILLISECOND.0));
+            scene.close(&worker);
+        }
+        scene.world.settle();
+
+        // The home continues right after the client has left.
+        scene.call(&producer, "PING");
+        scene.world.settle();
+        assert_eq!(scene.call(&producer, &format!("LLEN {queue}")), ":1", "{}", scene.label);
+    });
+}
+
+#[test]
+#[ignore = "ci: slow"]
 fn a_client_that_half_closes_behind_a_pop_gets_a_present_element() {
     with_each_placement(0..6, |scene| {
         let queue = Scene::key_on("queue", scene.random_shard());
         let worker = scene.connect();
         scene.call(&worker, &format!("RPUSH {queue} job"));
 
-        scene.send(&worker, &[format!("BLPOP {queue} 0")]);
+        let others = if scene.world.rng.chance(50) { " a b c" } else { "" };
+        scene.send(&worker, &[format!("BLPOP {queue}{others} 0")]);
         scene.close(&worker);
 
         assert_eq!(scene.receive(&worker, 1), [format!("[\"{queue}\" \"job\"]")]);

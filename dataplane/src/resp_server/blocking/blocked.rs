@@ -655,7 +655,10 @@ impl Blocking<'_> {
                 {
                     guard.stop();
                     if end == WaitEnd::PeerEnded {
-                        guard.note_eof(cx.now.mono);
+                        guard.note_eof();
+                    }
+                    if conn.has_failed {
+                        conn.wait_guard = None; // a reset is no half-close
                     }
                 }
                 if let Some(mesh) = &mut cx.mesh {

@@ -27,7 +27,7 @@ use store::lock_table::OpId;
 
 use super::Blocking;
 use super::blocked::WaitEnd;
-use super::guard::local_client_has_hung_up;
+use super::guard::{HALF_CLOSE_GRACE, local_client_has_hung_up};
 use crate::resp_server::Message;
 use crate::resp_server::conn::{Conn, Gate, Place};
 use crate::resp_server::cross_shard::in_flight::StartedOperation;
@@ -60,6 +60,8 @@ pub(in crate::resp_server) struct WaitAcross {
     /// Set if a timeout, CLIENT UNBLOCK or a disconnect ended the wait while the command was being
     /// retried. Takes effect unless that retry finds data.
     end: Option<WaitEnd>,
+    /// The time until which the client's EOF counts as a half-close, so that the attempt goes on.
+    half_close_until: Nanos,
 }
 
 impl WaitAcross {
@@ -85,7 +87,13 @@ impl WaitAcross {
             again: false,
             offered: false,
             end: None,
+            half_close_until: Nanos(0),
         }
+    }
+
+    /// Whether the running attempt must pop nothing, because its client has left.
+    pub(in crate::resp_server) fn has_client_left(&self, now: Nanos) -> bool {
+        self.end == Some(WaitEnd::PeerEnded) && now >= self.half_close_until
     }
 
     /// Creates the state of a command that was blocked on one shard, until a rebalance spread its
@@ -137,6 +145,11 @@ impl Blocking<'_> {
         else {
             return;
         };
+        wait.end = conn.ended.then_some(WaitEnd::PeerEnded);
+        if !conn.has_failed {
+            wait.half_close_until = cx.now.mono.after(HALF_CLOSE_GRACE);
+        }
+
         let places = wait.find_homes(cx.shard.partition);
         wait.number = self.blocked.queue.ticket(cx.shard.id, cx.now.mono);
         wait.timer = wait.until.map(|at| self.wheel.insert(at.0, Timer::BlockedAcross(key)));
@@ -233,6 +246,7 @@ impl Blocking<'_> {
         let Some(cross) = &mut self.replies.cross else { return true };
         let Some(wait) = cross.waits.get_mut(&key) else { return true };
         wait.running = false;
+        wait.half_close_until = Nanos(0);
         command::resolve_first_attempt(wait.spec, &mut wait.args, reply);
         match wait.end {
             _ if !is_null(reply) => {}
@@ -319,12 +333,23 @@ impl Blocking<'_> {
         let Some(cross) = &mut self.replies.cross else { return };
         let Some(wait) = cross.waits.get_mut(&key) else { return };
         if end == WaitEnd::Gone {
+            if wait.running {
+                let attempts = cross.operations.values_mut().filter(|it| it.conn == key);
+                attempts.for_each(|attempt| attempt.operation.cancel_pop());
+            }
             return self.leave_wait_queues(cx, key);
         }
+
         if wait.running {
-            wait.end = Some(end); // unless the attempt finds data
+            if wait.end != Some(WaitEnd::PeerEnded) {
+                wait.end = Some(end); // unless the attempt finds data
+            }
+            if self.replies.conns.peek(key).is_some_and(|conn| conn.has_failed) {
+                wait.half_close_until = Nanos(0);
+            }
             return;
         }
+
         let (spec, silent) = (wait.spec, wait.silent);
         self.leave_wait_queues(cx, key);
         let Some(mut conn) = self.replies.conns.take(key) else { return };

@@ -14,18 +14,18 @@ use driver::{ConnKey, Driver};
 use replication::millis;
 use shards::time::Nanos;
 
-/// How long after its client's EOF a forwarded command may still run for the first time. A client
-/// that only half-closes behind its request gets a present element, as on a single shard.
-const HALF_CLOSE_GRACE: Nanos = millis(5);
-const NO_EOF: u64 = u64::MAX;
+/// How long after its request a pop may still run although its client has sent EOF. An EOF right
+/// behind the request may be a half-close, whose client gets a present element as on a single shard.
+pub(super) const HALF_CLOSE_GRACE: Nanos = millis(5);
 
 #[derive(Debug)]
 struct ClientState {
     /// The descriptor of the client's socket, if it has one.
     descriptor: Option<i32>,
     has_stopped: AtomicBool,
-    /// When the client's shard saw its EOF, or [`NO_EOF`].
-    eof_at: AtomicU64,
+    /// When the current command was forwarded.
+    forwarded_at: AtomicU64,
+    has_sent_eof: AtomicBool,
     is_closed: AtomicBool,
 }
 
@@ -39,15 +39,16 @@ impl WaitGuard {
         Self(Arc::new(ClientState {
             descriptor: descriptor_of(driver, conn),
             has_stopped: AtomicBool::new(false),
-            eof_at: AtomicU64::new(NO_EOF),
+            forwarded_at: AtomicU64::new(0),
+            has_sent_eof: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
         }))
     }
 
     /// Begins the wait of the connection's next command. The previous one must have its reply.
-    pub(in crate::resp_server) fn begin_wait(&self) -> GuardObserver {
+    pub(in crate::resp_server) fn begin_wait(&self, now: Nanos) -> GuardObserver {
         self.0.has_stopped.store(false, Ordering::Release);
-        self.0.eof_at.store(NO_EOF, Ordering::Release);
+        self.0.forwarded_at.store(now.0, Ordering::Release);
         GuardObserver(self.0.clone())
     }
 
@@ -57,8 +58,8 @@ impl WaitGuard {
     }
 
     /// Records that the client's EOF has ended the wait.
-    pub(super) fn note_eof(&self, now: Nanos) {
-        self.0.eof_at.store(now.0, Ordering::Release);
+    pub(super) fn note_eof(&self) {
+        self.0.has_sent_eof.store(true, Ordering::Release);
     }
 }
 
@@ -86,9 +87,10 @@ impl GuardObserver {
 
     /// Whether a command that has not run yet must be dropped, because its client has left.
     pub(in crate::resp_server) fn has_left(&self, now: Nanos) -> bool {
-        let eof_at = Nanos(self.0.eof_at.load(Ordering::Acquire));
+        let forwarded_at = Nanos(self.0.forwarded_at.load(Ordering::Acquire));
+        let has_sent_eof = self.0.has_sent_eof.load(Ordering::Acquire);
 
-        self.is_closed() || now.since(eof_at) >= HALF_CLOSE_GRACE
+        self.is_closed() || has_sent_eof && now.since(forwarded_at) >= HALF_CLOSE_GRACE
     }
 
     /// Whether the client has hung up, even if its shard has not seen that yet.

@@ -171,7 +171,8 @@ impl Blocking<'_> {
         let Some(mut conn) = self.replies.conns.take(key) else { return };
         if let Some(home) = waiter.home {
             conn.gate = Gate::Blocked(Place::Home(home, reply_to.seq));
-            let guard = (home != cx.shard.id).then(|| conn.begin_remote_wait(&*cx.driver));
+            let guard =
+                (home != cx.shard.id).then(|| conn.begin_remote_wait(&*cx.driver, cx.now.mono));
             self.send_moved(cx, home, Moved::Waiter(MovedWaiter { guard, ..waiter }));
         } else if let Some(cross) = &mut self.replies.cross {
             // An operation appends its reply, so the place that was kept for it stays empty.

@@ -15,6 +15,7 @@ use shards::multi_shard::{
     Group, MultiShardOp, Participant, ReservationId, RunningTask, ShardTask, Step, TaskReply,
 };
 use shards::reply::Reply;
+use shards::reply_transit::STEP_BYTES;
 use shards::session::Session;
 use shards::time::{Nanos, Now};
 use store::KeyHash;
@@ -23,6 +24,7 @@ use store::lock_table::{LockRequest, OpId};
 use store::stats::ShardStats;
 
 use super::groups::GroupMessage;
+use super::held_clients::HeldClients;
 use super::limit_checks::LimitChecks;
 use super::lock_queue::{LockQueue, RemoteConn, WaitingCommand};
 use super::long_scripts::OwnScripts;
@@ -42,6 +44,8 @@ pub(in crate::resp_server) struct CrossShard {
     pub(in crate::resp_server) home: Participant,
     /// Single-shard commands that wait for hash slot locks.
     pub(in crate::resp_server) lock_queue: LockQueue,
+    /// The clients in `lock_queue` that wait for `maxmemory-clients` instead of a lock.
+    pub(in crate::resp_server) held: HeldClients,
     /// Limit checks of other shards that wait for hash slot locks.
     pub(in crate::resp_server) limit_checks: LimitChecks,
     /// On a replica, the reads that wait for a read lease, for a write to be committed, or for the
@@ -120,6 +124,7 @@ impl CrossShard {
             me,
             home: Participant::default(),
             lock_queue: LockQueue::default(),
+            held: HeldClients::default(),
             limit_checks: LimitChecks::default(),
             reads: ReadQueues::default(),
             operations: BTreeMap::new(),
@@ -159,6 +164,7 @@ impl CrossShard {
             || !self.ended_reservations.is_empty()
             || !self.own_messages.is_empty();
         let wait = self.claim_review.map_or(wait, |at| wait.at_most(at.since(now.mono).0));
+        let wait = self.held.limit_wait(wait);
         if is_busy { Wait::Poll } else { self.outgoing.wait(wait) }
     }
 
@@ -311,22 +317,65 @@ pub(in crate::resp_server) struct RemoteBatch {
     pub(in crate::resp_server) from: ShardId,
     pub(in crate::resp_server) batch: Box<CommandBatch>,
     pub(in crate::resp_server) reply: Reply,
-    pub(super) overflow: Option<Overflow>,
+    /// Only kept while `maxmemory-clients` is set.
+    run: Option<ReplyRun>,
+    /// Size of the replies that are not in the batch's transit charge yet.
+    uncharged: usize,
 }
 
-/// The latest consecutive replies of one client that have not fitted into their batch.
+/// The latest consecutive replies of one client in a batch.
 #[derive(Clone, Copy)]
-pub(super) struct Overflow {
+struct ReplyRun {
     conn: ConnKey,
     bytes: usize,
     is_evicted: bool,
 }
 
 impl RemoteBatch {
-    /// Sends the reply to `request`, which does not fit into the batch, as a message of its own. If it
-    /// exceeds `maxmemory-clients`, discards it and tells the client's shard to close the client.
+    pub(super) fn new(from: ShardId, mut batch: Box<CommandBatch>) -> Self {
+        // Reuses the batch's reply buffer from earlier round trips.
+        let reply = Reply { bytes: std::mem::take(&mut batch.replies), ..Reply::default() };
+
+        Self { from, batch, reply, run: None, uncharged: 0 }
+    }
+
+    #[inline]
+    fn run_of(&self, request: usize) -> ReplyRun {
+        let conn = self.batch.reply_to[request].conn;
+
+        self.run.filter(|run| run.conn == conn).unwrap_or(ReplyRun {
+            conn,
+            bytes: 0,
+            is_evicted: false,
+        })
+    }
+
+    /// Size of the replies that the client of `request` has got right before it.
+    #[inline]
+    pub(super) fn earlier_reply_bytes(&self, request: usize) -> usize {
+        self.run_of(request).bytes
+    }
+
+    /// Counts the reply to `request` against `maxmemory-clients`.
+    #[inline]
+    pub(super) fn charge_reply(&mut self, shard: &Shard, request: usize, bytes: usize) {
+        let run = self.run_of(request);
+        if run.is_evicted {
+            return;
+        }
+        self.run = Some(ReplyRun { bytes: run.bytes + bytes, ..run });
+
+        self.uncharged += bytes;
+        if self.uncharged >= STEP_BYTES {
+            let charged = self.batch.transit.bytes() + std::mem::take(&mut self.uncharged);
+            self.batch.transit.resize(shard, charged);
+        }
+    }
+
+    /// Sends the reply to `request`, which does not fit into the batch, as a message of its own.
     ///
-    /// The client's later requests still run. Skipping them could leave a gap before those of its next batch.
+    /// A replica's reads cannot be held. If such a reply exceeds `maxmemory-clients`, it is discarded, and
+    /// the client's shard closes the client.
     pub(super) fn send_apart(
         &mut self,
         shard: &Shard,
@@ -334,30 +383,20 @@ impl RemoteBatch {
         request: usize,
         reply: Reply,
     ) {
-        let reply_to = self.batch.reply_to[request];
-        let conn = reply_to.conn;
-        let earlier = self.overflow.filter(|it| it.conn == conn);
-        let overflow =
-            self.overflow.insert(earlier.unwrap_or(Overflow { conn, bytes: 0, is_evicted: false }));
-        if overflow.is_evicted {
+        let run = self.run_of(request);
+        if run.is_evicted {
             return;
         }
-        overflow.bytes += reply.bytes.len();
 
-        if shard.settings.client_memory_limit() > 0 {
-            let charged = self.batch.transit.bytes();
-            self.batch.transit.resize(shard, charged + reply.bytes.len());
-
-            if !self.batch.headers[request].no_evict && shard.must_discard_replies(overflow.bytes) {
-                overflow.is_evicted = true;
-                self.batch.transit.resize(shard, charged);
-                let evict = resp_server::Message::EvictClient(reply_to.conn);
-                return mesh.post(self.from, Message::Resp(evict));
-            }
+        let head = self.batch.headers[request];
+        if head.is_replica_read && !head.no_evict && shard.must_discard_replies(run.bytes) {
+            self.run = Some(ReplyRun { is_evicted: true, ..run });
+            let evict = resp_server::Message::EvictClient(run.conn);
+            return mesh.post(self.from, Message::Resp(evict));
         }
 
         let reply = mesh.packer().reply(reply);
-        mesh.post(self.from, Message::DeferredReply(reply_to, reply));
+        mesh.post(self.from, Message::DeferredReply(self.batch.reply_to[request], reply));
     }
 }
 

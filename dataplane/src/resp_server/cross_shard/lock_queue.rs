@@ -100,7 +100,7 @@ pub(in crate::resp_server) struct Grant {
 pub(in crate::resp_server) struct LockQueue {
     lines: HashMap<RemoteConn, VecDeque<WaitingCommand>>,
     requested: HashMap<OpId, LockRequest>,
-    /// Clients whose script is suspended. Their later commands wait for it, and request no lock.
+    /// Clients whose script is suspended, or that are held. Their commands wait, and request no lock.
     suspended: HashSet<RemoteConn>,
     count: usize,
 }
@@ -116,12 +116,17 @@ impl LockQueue {
         self.count > 0 && self.lines.contains_key(&client) || self.suspended.contains(&client)
     }
 
+    /// Whether `client` has a queued command, and is not suspended.
+    pub(in crate::resp_server) fn has_next(&self, client: RemoteConn) -> bool {
+        self.lines.contains_key(&client) && !self.suspended.contains(&client)
+    }
+
     /// Whether a queued command is a script.
     pub(in crate::resp_server) fn has_script(&self) -> bool {
         self.lines.values().flatten().any(|it| it.spec.request_policy == RequestPolicy::Script)
     }
 
-    /// Keeps the client's later commands queued while its script is suspended.
+    /// Keeps the client's later commands queued while its script is suspended, or it is held.
     pub(in crate::resp_server) fn suspend(&mut self, client: RemoteConn) {
         self.suspended.insert(client);
     }

@@ -11,6 +11,7 @@ use shards::ids::{ShardId, SlotId};
 use shards::multi_shard::{
     Granted, MultiShardOp, Outcome, RunningTask, ShardTask, Step, TaskReply, WaitTime,
 };
+use shards::time::Nanos;
 use store::fault;
 use store::lock_table::{OpId, SlotSet};
 
@@ -64,7 +65,7 @@ impl RespServer {
                 self.task_arrived(cx, task);
             } else if let Some((number, reply)) = cross.local_replies.pop_front() {
                 let me = cx.shard.id;
-                cross.answered(me, number, reply);
+                cross.answered(me, number, reply, cx.now.mono);
             } else if let Some(key) = cross.offers.pop_front() {
                 self.blocking().keys_offered(cx, key);
             } else if let Some(reservation) = cross.ended_reservations.pop() {
@@ -455,8 +456,13 @@ impl CrossShard {
         from: ShardId,
         number: u64,
         reply: TaskReply,
+        now: Nanos,
     ) {
         let Some(started) = self.operations.get_mut(&number) else { return };
+        if self.waits.get(&started.conn).is_some_and(|wait| wait.has_client_left(now)) {
+            started.operation.cancel_pop();
+        }
+
         let step = started.operation.task_reply(from, reply);
         self.steps.push_back((number, step));
     }

@@ -303,7 +303,8 @@ impl RespServer {
         }
 
         let is_together = |entry: &&BatchEntry| entry.origin == first.origin && entry.fault == 0;
-        let together = &entries[..entries.iter().take_while(is_together).count()];
+        let wanted = entries.iter().take_while(is_together).count();
+        let together = &entries[..conn.admit_to_group(wanted, self.client_budget.limit())];
         let writes = together.iter().any(|entry| entry.spec.is_some_and(may_change));
         let requests = |from: usize| {
             together[from..].iter().map(move |entry| Request {

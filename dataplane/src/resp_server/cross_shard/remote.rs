@@ -15,14 +15,17 @@ use shards::effects::Unsubscribed;
 use shards::ids::{ClientId, ShardId};
 use shards::multi_shard::{Participant, WaitTime};
 use shards::reply::Reply;
+use shards::reply_transit::{STEP_BYTES, TransitCharge};
 use shards::session::Session;
 use store::fault;
 use store::lock_table::OpId;
 use store::{Blob, BlobSource, EntryHint};
 
+use super::held_clients::held_from;
 use super::in_flight::{BusyScript, CrossShard, RemoteBatch, busy_error, is_busy_with};
 use super::lock_queue::{Grant, RemoteConn, WaitingCommand};
 use crate::resp_server::blocking::reservations::Holder;
+use crate::resp_server::budget_hold::Hold;
 use crate::resp_server::conn::Reason;
 use crate::resp_server::execute::batch::{BatchEntry, Source};
 use crate::resp_server::output::export::send_dump_chunk;
@@ -30,7 +33,7 @@ use crate::resp_server::output::pubsub::number_of;
 use crate::resp_server::replica::queue::QueuedRead;
 use crate::resp_server::{Message, RespServer};
 use crate::shard::Context;
-use crate::shard::message::{CommandBatch, CommandHeader, REPLY_BYTES_MAX, ReplyEnd};
+use crate::shard::message::{self, CommandBatch, CommandHeader, REPLY_BYTES_MAX, ReplyEnd};
 
 /// The placeholder connection key for requests forwarded from other shards.
 const NO_CONN: ConnKey = ConnKey { index: u32::MAX, generation: 0 };
@@ -44,7 +47,7 @@ impl RespServer {
         &mut self,
         cx: &mut Context<'_, D>,
         from: ShardId,
-        mut batch: Box<CommandBatch>,
+        batch: Box<CommandBatch>,
     ) -> std::io::Result<()> {
         let (Some(cross), Some(mesh)) = (&mut self.cross, &mut cx.mesh) else { return Ok(()) };
         let requests = batch.headers.len();
@@ -62,9 +65,7 @@ impl RespServer {
             mesh.log.claim_for_script(cx.now.mono); // the shard catches up before each batch
         }
         let mut place = cross.remote_batches.len();
-        // Reuses the batch's reply buffer from earlier round trips.
-        let reply = Reply { bytes: std::mem::take(&mut batch.replies), ..Reply::default() };
-        cross.remote_batches.push(RemoteBatch { from, batch, reply, overflow: None });
+        cross.remote_batches.push(RemoteBatch::new(from, batch));
         let mut origin = self.batch.origin(NO_CONN, Source::Remote(place as u32));
         for n in 0..requests {
             if self.batch.is_full() {
@@ -122,14 +123,18 @@ impl RespServer {
         entry: &BatchEntry,
     ) {
         let Some(cross) = &mut self.cross else { return };
-        let CrossShard { home, lock_queue, remote_batches, remote_session, busy, reads, .. } =
-            cross;
-        let RemoteBatch { from, batch, reply, .. } = &mut remote_batches[place as usize];
+        let CrossShard {
+            home, lock_queue, held, remote_batches, remote_session, busy, reads, ..
+        } = cross;
         let n = entry.first_span as usize;
+        let has_budget = self.client_budget.is_enabled();
+        let hold =
+            has_budget.then(|| held_from(remote_batches[place as usize].earlier_reply_bytes(n)));
+        let RemoteBatch { from, batch, reply, .. } = &mut remote_batches[place as usize];
         let head = batch.headers[n];
         let blobs = if head.long { adopt_long_args(batch, n, &self.blobs) } else { Vec::new() };
         // An element may have been pushed since the connection was closed.
-        if head.spec.flags.has(Flags::BLOCKING)
+        if is_blocking_pop(head.spec)
             && batch.guard(n).is_some_and(|guard| guard.has_left(cx.now.mono))
         {
             return batch.ends.push(ReplyEnd { end: reply.bytes.len(), late: false });
@@ -146,6 +151,12 @@ impl RespServer {
         let client = RemoteConn { shard: *from, conn: reply_to.conn };
         // The sender decides, since the shards change their role at different times.
         let read = head.is_replica_read.then(|| resolve(head.spec, &args));
+        // Most writes have short replies, or free as much memory as their replies take.
+        let new_hold = hold.filter(|hold| {
+            (*hold < Hold::All || !head.spec.flags.has(Flags::WRITE))
+                && held.must_hold(cx.shard, &cx.node[0].budget_holds, *hold)
+                && !lock_queue.has(client)
+        });
         if let Some(spec) = read {
             if reads.has(client) || !cx.shard.can_read_now(head.db, spec, &args, cx.now) {
                 let read =
@@ -153,7 +164,11 @@ impl RespServer {
                 reads.push(client, read);
                 return batch.ends.push(ReplyEnd { end: reply.bytes.len(), late: true });
             }
-        } else if !home.is_idle() {
+        } else if !home.is_idle() || new_hold.is_some() || held.contains(client) {
+            if let Some(hold) = new_hold {
+                held.hold(client, hold, lock_queue, cx.now.mono);
+            }
+
             let SlotUse { is_locked, is_busy, needs_all_slots } =
                 SlotUse::of(cx.shard, remote_session, (head.spec, &args), home, busy);
             let waits = is_locked || needs_all_slots || lock_queue.has(client);
@@ -170,7 +185,10 @@ impl RespServer {
                 return cross.wait(client, waiting, cx.now);
             }
         }
-        debug_assert!(!home.is_idle() || lock_queue.len() == 0, "commands queue only behind locks");
+        debug_assert!(
+            !home.is_idle() || !held.is_empty() || lock_queue.len() == 0,
+            "commands queue only behind locks and holds"
+        );
         reply.protocol = head.protocol;
         let mut apart = None;
         let out = match reply.bytes.len() {
@@ -179,19 +197,26 @@ impl RespServer {
         };
         let mut node = self.node.view(&self.conns, &*cx.driver, ConnStats::default());
         let (spec, now) = (Some(head.spec), cx.now);
+        let reply_start = out.bytes.len();
         if let Some(spec) = read {
             execute_read(cx.shard, remote_session, &mut node, (spec, &args), now, out);
         } else {
             let flow = dispatch(cx.shard, remote_session, &mut node, spec, &args, now, out);
             debug_assert!(!matches!(flow, Flow::Pending(_)), "not incremental");
         }
+        let reply_bytes = out.bytes.len().saturating_sub(reply_start);
         let blocked = cx.shard.effects.blocked.take();
         let late = apart.is_some() || blocked.is_some();
         batch.ends.push(ReplyEnd { end: reply.bytes.len(), late });
         if let Some(blocked) = blocked {
             let guard = batch.guard(n).cloned();
-            self.wait_here(cx, client, reply_to, blocked, guard);
-        } else if let (Some(apart), Some(mesh)) = (apart, &mut cx.mesh) {
+            return self.wait_here(cx, client, reply_to, blocked, guard);
+        }
+
+        if has_budget {
+            remote_batches[place as usize].charge_reply(cx.shard, n, reply_bytes);
+        }
+        if let (Some(apart), Some(mesh)) = (apart, &mut cx.mesh) {
             remote_batches[place as usize].send_apart(cx.shard, mesh, n, apart);
             self.stats.replies_apart.add(1);
         }
@@ -257,7 +282,8 @@ impl RespServer {
             }
             Message::TaskReply(op, sub_reply) => {
                 let unpacker = mesh.unpacker();
-                cross.answered(from, op.number, sub_reply.map(|reply| unpacker.task_reply(reply)));
+                let reply = sub_reply.map(|reply| unpacker.task_reply(reply));
+                cross.answered(from, op.number, reply, cx.now.mono);
             }
             Message::ForgetClient(client) => cx.shard.store.watches.unwatch(client),
             Message::ReadDump(conn, client) => send_dump_chunk(cx, from, conn, client),
@@ -265,6 +291,8 @@ impl RespServer {
             Message::EndDump(client) => cx.shard.store.end_dump(client),
             Message::Evict => {} // every turn evicts, so waking the shard is enough
             Message::EvictClient(conn) => self.close(cx, conn, Reason::Evicted),
+            // The charge ends only once the client's own shard counts the replies.
+            Message::RepliesSent(conn, _charge) => self.charge_long_replies(cx, conn),
             Message::EndWait(conn, seq, end) => {
                 self.blocked.ended(RemoteConn { shard: from, conn }, seq, end);
             }
@@ -304,6 +332,10 @@ impl RespServer {
         mut grant: Grant,
     ) {
         let now = cx.now;
+        let is_charged = self.client_budget.is_enabled() && client.shard != cx.shard.id;
+        let mut charge = TransitCharge::default();
+        let mut reply_bytes = 0;
+
         while let Some(cross) = &mut self.cross
             && let Some((waiting, wall_us)) =
                 cross.lock_queue.next(&cross.home, client, &mut grant, &cx.shard.store.pins)
@@ -315,11 +347,29 @@ impl RespServer {
             let reply = self.run_one_waiting(cx, client, &waiting);
             cx.shard.waited = WaitTime::default();
             if let Some(reply) = reply {
+                reply_bytes += reply.bytes.len();
                 self.replies().answer_blocked(cx, client, waiting.reply_to, reply);
             }
             self.blocking().serve_under_lock(cx, grant.holder.map_or(Holder::None, Holder::Ending));
+
+            if is_charged && reply_bytes >= charge.bytes() + STEP_BYTES {
+                charge.resize(cx.shard, reply_bytes);
+
+                let hold = held_from(reply_bytes);
+                if let Some(cross) = &mut self.cross
+                    && cross.lock_queue.has_next(client)
+                    && cross.held.must_hold(cx.shard, &cx.node[0].budget_holds, hold)
+                {
+                    cross.held.hold(client, hold, &mut cross.lock_queue, now.mono);
+                }
+            }
         }
+
         cx.now = now;
+        if let Some(mesh) = cx.mesh.as_mut().filter(|_| charge.bytes() > 0) {
+            let sent = Message::RepliesSent(client.conn, charge);
+            mesh.post(client.shard, message::Message::Resp(sent));
+        }
         if let Some(cross) = &mut self.cross
             && cross.lock_queue.has(client)
         {
@@ -339,7 +389,7 @@ impl RespServer {
         let cross = self.cross.as_mut()?;
         let mut reply = Reply::new(waiting.protocol);
         // The holder of the lock may have pushed an element since the connection was closed.
-        if waiting.spec.flags.has(Flags::BLOCKING)
+        if is_blocking_pop(waiting.spec)
             && (self.blocked.is_gone(client, waiting.reply_to.seq)
                 || waiting.guard.as_ref().is_some_and(|guard| guard.has_left(cx.now.mono)))
         {
@@ -365,6 +415,12 @@ impl RespServer {
         }
         Some(reply)
     }
+}
+
+/// Whether a command may block and takes what it returns, unlike XREAD.
+#[inline]
+fn is_blocking_pop(spec: &CommandSpec) -> bool {
+    spec.flags.has(Flags::BLOCKING) && spec.flags.has(Flags::WRITE)
 }
 
 /// The state of the slots that a forwarded command needs.

@@ -206,7 +206,8 @@ impl RespServer {
             }
             if looked_at == 0 {
                 match look_ahead(cx.shard, cx.node, &conn, self.may_hold(cx.shard, &conn)) {
-                    Lookahead::Pipeline(count) => {
+                    Lookahead::Pipeline(wanted) => {
+                        let count = conn.admit_to_group(wanted, self.client_budget.limit());
                         let Some(cross) = &mut self.cross else { break };
                         let (shard, stats) = (&mut *cx.shard, &*self.stats);
                         let pipeline = Pipeline { cross, shard, node: cx.node, stats, now: cx.now };
@@ -512,7 +513,7 @@ impl<D: Driver> RequestContext<'_, D> {
         self.cross.forwarded += 1;
 
         if spec.flags.has(Flags::BLOCKING) {
-            open.guard_last(self.conn.begin_remote_wait(self.node.driver));
+            open.guard_last(self.conn.begin_remote_wait(self.node.driver, self.now.mono));
             self.gate_if_blocking(home, spec, request.args, reply_to.seq);
         }
         Routed::Remote

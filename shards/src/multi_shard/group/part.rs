@@ -346,7 +346,8 @@ impl Part {
             let spec = head.spec();
 
             if writer.out.bytes.len() >= next_check {
-                next_check = self.reply_limit.enforce(shard, run, n, &mut writer);
+                next_check =
+                    self.reply_limit.enforce(shard, run, self.requests.iter(), n, &mut writer);
             }
             if let Some(requester) = request.new_requester() {
                 let Requester { connection, db, protocol, no_touch, no_evict, mode } = requester;
@@ -409,7 +410,8 @@ impl Part {
         stopwatch.turn_to(None, shard, node);
 
         if writer.out.bytes.len() >= next_check {
-            self.reply_limit.enforce(shard, run, self.requests.len(), &mut writer);
+            let executed = self.requests.len();
+            self.reply_limit.enforce(shard, run, self.requests.iter(), executed, &mut writer);
         }
         if !self.reply_limit.evicted.is_empty() {
             writer.out.bytes.shrink_to_fit();

@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 use super::reply_buffer::ReplyWriter;
+use super::request_buffer::Requests;
 use crate::command::Shard;
 use crate::reply::Mark;
 use crate::reply_transit::{STEP_BYTES, TransitCharge};
@@ -30,6 +31,15 @@ impl ClientRun {
         let start = writer.out.mark();
         Self { connection, no_evict, first_request, start, earlier_bytes: writer.out.bytes.len() }
     }
+
+    /// Whether the run is a transaction or a command like MGET, and the part's first with long
+    /// replies. A single shard would build as much before it could check the limit.
+    fn is_first_indivisible(&self, requests: Requests<'_>, executed: usize) -> bool {
+        let mut own = requests.take(executed).skip(self.first_request);
+
+        self.earlier_bytes < STEP_BYTES
+            && own.all(|request| request.head.is_piece() || request.head.is_mget_key())
+    }
 }
 
 /// The charge for a part's replies, and the clients whose replies were discarded.
@@ -53,6 +63,7 @@ impl ReplyLimit {
         &mut self,
         shard: &Shard,
         run: ClientRun,
+        requests: Requests<'_>,
         executed: usize,
         writer: &mut ReplyWriter,
     ) -> usize {
@@ -60,7 +71,12 @@ impl ReplyLimit {
 
         let run_bytes = writer.out.bytes.len() - run.earlier_bytes;
         let is_evicted = self.evicted.last() == Some(&run.connection);
-        if is_evicted || (!run.no_evict && shard.must_discard_replies(run_bytes)) {
+        let must_discard = || {
+            !run.no_evict
+                && shard.must_discard_replies(run_bytes)
+                && !run.is_first_indivisible(requests, executed)
+        };
+        if is_evicted || must_discard() {
             writer.out.rewind(run.start);
             for _ in run.first_request..executed {
                 writer.begin_reply();
