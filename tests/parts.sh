@@ -253,6 +253,7 @@ run_soak() {
     local -x CORELANE_TEST_TIMEOUT=$((60 * ${CORELANE_MINUTES:-10} + 600))
     tests soak "${CARGO_TEST[@]}" --test black_box -- --ignored --test-threads 2 \
         random_changes many_faults
+    step "soak: queue" env PYTHONPATH="$PWD/examples/shop" "$SHOP_PYTHON" tests/applications/job_queue.py
     tests "soak: history" env PYTHONPATH="$PWD/examples/shop:$PWD/tests/applications" "$SHOP_PYTHON" \
         tests/history/main.py "$CARGO_TARGET_DIR/history-${CORELANE_SEED:-1}"
 }

@@ -1,10 +1,10 @@
 """Sends jobs through Kombu, the queue library of Celery, until its input ends. Argument: PORT.
 
-Then prints how many jobs were sent, lost and repeated. The workers acknowledge nothing and the
-producer repeats after an error, so each command that runs without its reply shows in these numbers.
+For each line of input, it prints `ok` once further jobs have arrived. At the end it prints how many
+jobs were sent, lost and repeated. The workers acknowledge nothing and the producer repeats after an
+error, so each command that runs without its reply shows in these numbers.
 """
 
-import itertools
 import json
 import sys
 import threading
@@ -13,28 +13,40 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 from kombu import Connection, Queue
+from kombu.exceptions import OperationalError
 
 URL = f"redis://127.0.0.1:{sys.argv[1]}"
 QUEUE = Queue("jobs", routing_key="jobs", no_ack=True)
+# All keys are in slot 16383, which is among the first to move to a new primary.
+OPTIONS = {"global_keyprefix": "{q1961}"}
 WORKERS = 4
 # With a backlog, the workers pop all the time instead of blocking.
 BACKLOG = 200
+PROGRESS_JOBS = 100
+PROGRESS_TIMEOUT_SECONDS = 90
 
 received = []
 stop_sending = threading.Event()
 all_sent = threading.Event()
 
 
-def produce():
-    policy = {"max_retries": None, "interval_start": 0.05, "interval_step": 0}
-    with Connection(URL) as connection:
-        producer = connection.Producer()
-        for number in itertools.count():
-            while number - len(received) > BACKLOG and not stop_sending.is_set():
-                time.sleep(0.001)
-            if stop_sending.is_set():
+def produce() -> int:
+    """Returns the number of jobs sent. Kombu's own retries would end at a standby's second error."""
+    number = 0
+    while True:
+        connection = Connection(URL, transport_options=OPTIONS)
+        try:
+            with connection:
+                producer = connection.Producer()
+                while not stop_sending.is_set():
+                    if number - len(received) > BACKLOG:
+                        time.sleep(0.001)
+                        continue
+                    producer.publish(number, routing_key=QUEUE.name)
+                    number += 1
                 return number
-            producer.publish(number, routing_key=QUEUE.name, retry=True, retry_policy=policy)
+        except (OperationalError, *connection.connection_errors, *connection.channel_errors):
+            time.sleep(0.05)
 
 
 def consume(connection):
@@ -51,12 +63,20 @@ def consume(connection):
 
 def work():
     while True:
-        connection = Connection(URL)
+        connection = Connection(URL, transport_options=OPTIONS)
         try:
             with connection:
                 return consume(connection)
-        except connection.connection_errors + connection.channel_errors:
+        except (OperationalError, *connection.connection_errors, *connection.channel_errors):
             time.sleep(0.05)
+
+
+def wait_for_jobs() -> bool:
+    goal = len(received) + PROGRESS_JOBS
+    deadline = time.monotonic() + PROGRESS_TIMEOUT_SECONDS
+    while len(received) < goal and time.monotonic() < deadline:
+        time.sleep(0.01)
+    return len(received) >= goal
 
 
 def main():
@@ -64,7 +84,8 @@ def main():
         workers = [threads.submit(work) for _ in range(WORKERS)]
         producer = threads.submit(produce)
         try:
-            sys.stdin.read()
+            for _ in sys.stdin:
+                print("ok" if wait_for_jobs() else "no jobs arrive", flush=True)
             stop_sending.set()
             sent = producer.result()
         finally:

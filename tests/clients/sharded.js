@@ -29,9 +29,13 @@ async function patiently(call) {
 
 async function main() {
   const ioredis = new Cluster(ports.map((port) => ({ host: "127.0.0.1", port })));
-  const nodeRedis = createCluster({ rootNodes: ports.map((port) => ({ url: `redis://127.0.0.1:${port}` })) });
-  for (const client of [ioredis, nodeRedis]) client.on("error", () => {});
-  await nodeRedis.connect();
+  ioredis.on("error", () => {});
+  const nodeRedis = await patiently(async () => {
+    const client = createCluster({ rootNodes: ports.map((port) => ({ url: `redis://127.0.0.1:${port}` })) });
+    client.on("error", () => {});
+    await client.connect();
+    return client;
+  });
   let round = 0;
   for await (const _ of readline.createInterface({ input: process.stdin })) {
     for (const [name, client] of Object.entries({ ioredis, nodeRedis })) {
@@ -48,7 +52,7 @@ async function main() {
   }
 }
 
-setTimeout(() => process.exit(2), 300_000);
+setTimeout(() => process.exit(2), 600_000);
 main().then(
   () => process.exit(0),
   (error) => {

@@ -20,6 +20,7 @@ FAILOVER_ERRORS = (
     redis.exceptions.ClusterError,
     redis.exceptions.RedisClusterException,
     glide_sync.RequestError,
+    glide_sync.ClosingError,  # its first connection has timed out
 )
 
 

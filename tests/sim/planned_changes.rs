@@ -1,12 +1,14 @@
 //! A planned change leaves no executed command without its reply at a client that reads.
 //!
-//! Clients pipeline counters, pops and long reads while the node stops, upgrades or hands over. At the
-//! end, the node's keys must show exactly the commands whose replies have arrived.
+//! Clients pipeline counters, pops and long reads while the node stops, upgrades, hands over or moves
+//! slots away. At the end, the node's keys must show exactly the commands whose replies have arrived.
 
 use std::ops::Range;
 
 use dataplane::replication::InlinePrimary;
 use driver::sim::{Direction, Net, Read, Rng};
+use shards::slot::slot_of;
+use shards::stripes::StripeSet;
 use shards::time::Nanos;
 
 use super::cases::report;
@@ -29,6 +31,8 @@ enum Change {
     Stop,
     Upgrade,
     Handover,
+    /// Half of the slots move to another primary, unless the move is cancelled at its last step.
+    SlotMove,
 }
 
 /// A client that never stops sending, and counts the effects that its replies confirm.
@@ -41,13 +45,15 @@ struct Worker {
     awaited: usize,
     depth: usize,
     pops: bool,
+    /// Whether the node is one of several primaries, so that it redirects commands.
+    is_sharded: bool,
     increments: usize,
     jobs: usize,
     has_ended: bool,
 }
 
 impl Worker {
-    fn connect(number: usize, net: &mut Net, rng: &mut Rng) -> Self {
+    fn connect(number: usize, is_sharded: bool, net: &mut Net, rng: &mut Rng) -> Self {
         Self {
             number,
             link: net.connect().unwrap(),
@@ -56,15 +62,20 @@ impl Worker {
             awaited: 0,
             depth: *rng.pick(&[1, 4, 60]),
             pops: rng.chance(50),
+            is_sharded,
             increments: 0,
             jobs: 0,
             has_ended: false,
         }
     }
 
-    /// The lists to which each confirmed command has added one element. They have different homes.
+    /// The lists to which each confirmed command has added one element. They have different homes, unless
+    /// transactions need one slot.
     fn logs(&self) -> [String; 2] {
-        ["first", "second"].map(|name| format!("{name}:{}", self.number))
+        ["first", "second"].map(|name| match self.is_sharded {
+            true => format!("{name}:{{{}}}", self.number),
+            false => format!("{name}:{}", self.number),
+        })
     }
 
     fn next_requests(&self, rng: &mut Rng) -> Vec<String> {
@@ -115,6 +126,12 @@ impl Worker {
 
     fn count(&mut self, reply: &Value) -> Result<(), String> {
         let text = resp::render(reply);
+
+        let is_rejection =
+            ["-MOVED ", "-CROSSSLOT ", "-EXECABORT "].iter().any(|it| text.starts_with(it));
+        if self.is_sharded && is_rejection {
+            return Ok(());
+        }
 
         if text.starts_with(':') {
             self.increments += 1;
@@ -207,7 +224,58 @@ impl Run<'_> {
                 self.primary.iter_mut().for_each(InlinePrimary::step_down);
                 Ok(())
             }
+            Change::SlotMove => {
+                self.move_slots()?;
+                self.make_change(Change::Stop)
+            }
         }
+    }
+
+    /// Takes the source's steps of a move. The target would get the keys as they are at the seal.
+    fn move_slots(&mut self) -> Result<(), String> {
+        let parity = self.world.rng.below(2) as u8;
+        let moving: StripeSet = (0..=u8::MAX).filter(|stripe| stripe % 2 == parity).collect();
+        let staying = StripeSet::ALL - moving;
+
+        self.reach_slot_plan(StripeSet::ALL, moving)?;
+        self.reach_slot_plan(staying, moving)?;
+        let sealed = self.list_lengths(moving);
+        self.run_briefly()?;
+
+        let is_cancelled = self.world.rng.chance(30);
+        if !is_cancelled {
+            self.reach_slot_plan(staying, StripeSet::EMPTY)?;
+            self.run_briefly()?;
+        }
+
+        let later = self.list_lengths(moving);
+        if later != sealed {
+            return Err(format!("the sealed lists {sealed:?} have changed to {later:?}"));
+        }
+
+        if is_cancelled {
+            self.reach_slot_plan(StripeSet::ALL, moving)?;
+            self.reach_slot_plan(StripeSet::ALL, StripeSet::EMPTY)?;
+            self.run_briefly()?;
+        }
+        Ok(())
+    }
+
+    fn reach_slot_plan(&mut self, executed: StripeSet, held: StripeSet) -> Result<(), String> {
+        self.primary.iter_mut().for_each(|primary| primary.plan_slots(executed, held));
+        self.run_until(|run| run.primary.iter().all(InlinePrimary::has_reached_slot_plan))
+    }
+
+    fn run_briefly(&mut self) -> Result<(), String> {
+        let end = self.world.trace.steps + self.world.rng.between(1, 300) as u64;
+        self.run_until(|run| run.world.trace.steps >= end)
+    }
+
+    fn list_lengths(&self, slots: StripeSet) -> Vec<usize> {
+        let lists = self.workers.iter().flat_map(Worker::logs).chain(QUEUES.map(String::from));
+        let chosen = lists.filter(|list| slots.contains(slot_of(list.as_bytes())));
+
+        chosen.map(|list| self.world.node.list_len(&list)).collect()
     }
 }
 
@@ -228,8 +296,7 @@ fn check_replies(node: &Node, workers: &[Worker]) -> Result<(), String> {
     }
 }
 
-fn run(seed: u64, trace: &mut Trace) -> Result<(), String> {
-    let change = [Change::Stop, Change::Upgrade, Change::Handover][seed as usize % 3];
+fn run(change: Change, seed: u64, trace: &mut Trace) -> Result<(), String> {
     let mut rng = Rng::new(seed);
     let shards = rng.between(1, 4) as u16;
     let mut plan = Plan::quiet(shards, &mut rng);
@@ -244,12 +311,17 @@ fn run(seed: u64, trace: &mut Trace) -> Result<(), String> {
         report(&mut world, 0, &[&format!("LPUSH {} {job}", QUEUES[job % QUEUES.len()])]);
     }
 
-    let is_replicated = change == Change::Handover || world.rng.chance(50);
+    let is_sharded = change == Change::SlotMove;
+    let is_replicated = is_sharded || change == Change::Handover || world.rng.chance(50);
     let primary = is_replicated.then(|| world.node.become_primary());
-    let connect =
-        |number| Worker::connect(number, &mut world.node.net.borrow_mut(), &mut world.rng);
-    let workers = (0..6).map(connect).collect();
-    let mut run = Run { world, workers, primary };
+    let mut run = Run { world, workers: Vec::new(), primary };
+    if is_sharded {
+        run.reach_slot_plan(StripeSet::ALL, StripeSet::EMPTY)?;
+    }
+
+    let World { node, rng, .. } = &mut run.world;
+    let connect = |number| Worker::connect(number, is_sharded, &mut node.net.borrow_mut(), rng);
+    run.workers = (0..6).map(connect).collect();
 
     let start = run.world.trace.steps + run.world.rng.between(300, 2_500) as u64;
     run.run_until(|run| run.world.trace.steps >= start)?;
@@ -263,6 +335,19 @@ fn run(seed: u64, trace: &mut Trace) -> Result<(), String> {
 #[ignore = "sampled: seeds"]
 fn planned_change_seeds() {
     for seed in seeds::wanted(SEEDS) {
-        seeds::check(seed, "planned_changes::planned_change_seeds", run);
+        seeds::check(seed, "planned_changes::planned_change_seeds", |seed, trace| {
+            let change = [Change::Stop, Change::Upgrade, Change::Handover][seed as usize % 3];
+            run(change, seed, trace)
+        });
+    }
+}
+
+#[test]
+#[ignore = "sampled: seeds"]
+fn slot_move_seeds() {
+    for seed in seeds::wanted(SEEDS) {
+        seeds::check(seed, "planned_changes::slot_move_seeds", |seed, trace| {
+            run(Change::SlotMove, seed, trace)
+        });
     }
 }

@@ -1,25 +1,32 @@
 //! The replication thread of a primary without the thread, for simulations that run all shards in one.
 //!
-//! The simulation decides when the replicas confirm, and when a handover takes its steps.
+//! The simulation decides when the replicas confirm, and when a handover or a slot move takes its steps.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use driver::Waker;
+use replication::{Endpoint, SlotPlan};
+use shards::replica_map::{ClusterSpec, ReplicaMap, ReplicaSet};
+use shards::slot_map::{SlotMap, Transfer};
+use shards::slot_routing::{ClusterTopology, KnownNode};
+use shards::stripes::StripeSet;
 use store::journal::Position;
 
-use super::port::{Command, Directive, Mode, PinnedCommand, Route, ThreadPorts};
+use super::port::{Command, Directive, Mode, PinnedCommand, Route, SlotDirective, ThreadPorts};
 
 /// Directs simulated shards as a primary whose lease never ends.
 pub struct InlinePrimary {
     ports: ThreadPorts,
     wakers: Vec<Waker>,
     generation: u64,
+    slots: Option<SlotDirective>,
 }
 
 impl InlinePrimary {
     /// Makes the shards behind `ports` those of a primary.
     pub fn new(ports: ThreadPorts, wakers: Vec<Waker>) -> Self {
-        let mut primary = Self { ports, wakers, generation: 0 };
+        let mut primary = Self { ports, wakers, generation: 0, slots: None };
 
         primary.ports.shared.lease_until.store(u64::MAX, Ordering::Release);
         primary.direct(Mode::Primary, Route::Local);
@@ -53,6 +60,27 @@ impl InlinePrimary {
         shards.all(|flags| flags.has_drained_clients.load(Ordering::Acquire))
     }
 
+    /// Makes the node one of two primaries. It executes the commands for the slots `executed`, holds new
+    /// ones for `held`, and redirects all others.
+    pub fn plan_slots(&mut self, executed: StripeSet, held: StripeSet) {
+        self.slots = Some(SlotDirective {
+            generation: self.generation + 1,
+            plan: SlotPlan { executed, held, ..SlotPlan::default() },
+            admitted: executed - held,
+            held,
+            topology: Arc::new(two_primaries(executed)),
+        });
+        self.direct(Mode::Primary, Route::Local);
+    }
+
+    /// Whether all shards follow the last [`Self::plan_slots`].
+    pub fn has_reached_slot_plan(&self) -> bool {
+        let generation = self.slots.as_ref().map_or(0, |slots| slots.generation);
+        let mut shards = self.ports.shared.shards.iter();
+
+        shards.all(|flags| flags.slots_settled.load(Ordering::Acquire) == generation)
+    }
+
     /// Ends the primary's role. Held replies are dropped, and remaining clients are closed.
     pub fn step_down(&mut self) {
         self.ports.shared.lease_until.store(0, Ordering::Release);
@@ -68,7 +96,7 @@ impl InlinePrimary {
             is_planned: true,
             end: Position(self.ports.shared.last_batch.load(Ordering::Acquire)),
             topology: None,
-            slots: None,
+            slots: self.slots.clone(),
             upstream: None,
         };
 
@@ -83,4 +111,19 @@ impl InlinePrimary {
     fn wake_shards(&self) {
         self.wakers.iter().for_each(Waker::wake);
     }
+}
+
+/// A cluster in which node 1 has the slots `own`, and node 2 all others.
+fn two_primaries(own: StripeSet) -> ClusterTopology {
+    let mut slots = SlotMap::default();
+    slots.reassign(Transfer { from: 0, to: 1, stripes: StripeSet::ALL - own });
+
+    let spec = ClusterSpec { primaries: 2, ..ClusterSpec::default() };
+    let mut map = ReplicaMap::new(1, spec, ReplicaSet::new(1, 0));
+    map.sets.push(ReplicaSet::new(2, 0));
+    map.slots = Some(slots);
+
+    let endpoint = Endpoint { host: "other".into(), port: 6379, ..Endpoint::default() };
+    let nodes = [(2, KnownNode { endpoint, is_connected: false })].into();
+    ClusterTopology { map: Arc::new(map), me: 1, nodes }
 }

@@ -1,18 +1,22 @@
 //! A stop or an upgrade leaves no executed command without its reply, and invents none.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use rustix::process::Signal;
+use support::certificates::Authority;
 use support::commands::must;
 use support::http_node::Folder;
 use support::peer::free_address;
 use support::upgrade::Installation;
-use support::{Client, Node, Options, Value, eventually};
+use support::{Client, Node, Options, Value, eventually, root, tools};
 
 const SOON: Duration = Duration::from_secs(30);
 /// Number of requests that a client keeps under way.
@@ -22,15 +26,38 @@ const WINDOW: usize = 8;
 #[derive(Clone, Copy)]
 pub(crate) enum Increment {
     Redis,
+    RedisOverTls,
     Memcached,
 }
 
 impl Increment {
     fn request(self, key: &str) -> String {
         match self {
-            Self::Redis => format!("INCR {key}\r\n"),
+            Self::Redis | Self::RedisOverTls => format!("INCR {key}\r\n"),
             Self::Memcached => format!("incr {key} 1\r\n"),
         }
+    }
+
+    /// Runs `talk` with the plain side of a connection.
+    fn over(self, stream: TcpStream, talk: impl FnOnce(&mut dyn Read, &mut dyn Write)) {
+        stream.set_nodelay(true).expect("a socket");
+        if !matches!(self, Self::RedisOverTls) {
+            stream.set_read_timeout(Some(SOON)).expect("a socket");
+            return talk(&mut &stream, &mut &stream);
+        }
+
+        let (near, far) = UnixStream::pair().expect("a socket pair");
+        let mut tunnel = Command::new(tools::python())
+            .arg(root().join("tests/clients/tls_tunnel.py"))
+            .stdin(OwnedFd::from(stream))
+            .stdout(OwnedFd::from(far))
+            .spawn()
+            .expect("the tunnel starts");
+
+        near.set_read_timeout(Some(SOON)).expect("a socket");
+        talk(&mut &near, &mut &near);
+        drop(near);
+        tunnel.wait().expect("the tunnel ends");
     }
 }
 
@@ -55,7 +82,9 @@ impl Counter {
             move || {
                 while !is_stopped.load(Ordering::Relaxed) {
                     if let Ok(stream) = TcpStream::connect(address) {
-                        count_replies(&stream, &request, &confirmed, &is_stopped);
+                        increment.over(stream, |replies, requests| {
+                            count_replies(replies, requests, &request, &confirmed, &is_stopped)
+                        });
                     }
                     std::thread::sleep(Duration::from_millis(10));
                 }
@@ -81,19 +110,17 @@ impl Counter {
 
 /// Sends a further request for each reply, and reads until all have one or the connection ends.
 fn count_replies(
-    mut stream: &TcpStream,
+    replies: &mut dyn Read,
+    requests: &mut dyn Write,
     request: &str,
     confirmed: &AtomicUsize,
     is_stopped: &AtomicBool,
 ) {
-    stream.set_nodelay(true).expect("a socket");
-    stream.set_read_timeout(Some(SOON)).expect("a socket");
-
     // After a failed write, the replies to earlier requests can still be read.
-    let _ = stream.write_all(request.repeat(WINDOW).as_bytes());
+    let _ = requests.write_all(request.repeat(WINDOW).as_bytes());
     let mut awaited = WINDOW;
 
-    for line in BufReader::new(stream).lines().map_while(Result::ok) {
+    for line in BufReader::new(replies).lines().map_while(Result::ok) {
         if line.trim_start_matches(':').parse::<u64>().is_ok() {
             confirmed.fetch_add(1, Ordering::Relaxed);
         }
@@ -101,7 +128,7 @@ fn count_replies(
         if is_stopped.load(Ordering::Relaxed) {
             awaited -= 1;
         } else {
-            let _ = stream.write_all(request.as_bytes());
+            let _ = requests.write_all(request.as_bytes());
         }
         if awaited == 0 {
             return;
@@ -121,6 +148,11 @@ struct Server {
 
 impl Server {
     fn start(shards: &str) -> Self {
+        Self::start_with(shards, &[])
+    }
+
+    /// The node that `options` starts later lacks `flags`.
+    fn start_with(shards: &str, flags: &[String]) -> Self {
         let installation = Installation::new();
         let folder = Folder::new();
         let proxy = free_address();
@@ -137,8 +169,9 @@ impl Server {
 
         // Clients reconnect after a stop, so no other test may get these ports.
         let node = Node::start_with(
-            options
-                .clone()
+            flags
+                .iter()
+                .fold(options.clone(), Options::arg)
                 .arg("--resp")
                 .arg(free_address().to_string())
                 .arg(format!("--resp-proxy={proxy}"))
@@ -180,7 +213,11 @@ impl Server {
     }
 }
 
-fn check_outcome(node: &Node, counts: [(String, usize); 3], blocked: Vec<Client>) {
+fn check_outcome(
+    node: &Node,
+    counts: impl IntoIterator<Item = (String, usize)>,
+    blocked: Vec<Client>,
+) {
     for mut client in blocked {
         assert_eq!(String::from_utf8_lossy(&client.until_closed()), "+PONG\r\n");
     }
@@ -222,6 +259,34 @@ fn an_upgrade_replies_to_all_that_ran_and_to_no_blocked_command() {
     counters.iter().for_each(Counter::wait_for_progress);
 
     check_outcome(&server.node, counters.map(Counter::stop), blocked);
+}
+
+#[test]
+#[ignore = "ci: slow, needs Python"]
+fn an_upgrade_and_a_stop_reply_to_a_client_with_tls() {
+    let authority = Authority::new();
+    let certificate = authority.issue("node", "localhost");
+
+    for is_upgrade in [true, false] {
+        let address = free_address();
+        let mut flags = vec![format!("--resp-tls={address}"), "--https=off".into()];
+        flags.extend(certificate.flags());
+
+        let mut server = Server::start_with("2", &flags);
+        let counter = Counter::start(address, "count", Increment::RedisOverTls);
+        counter.wait_for_progress();
+
+        if is_upgrade {
+            must(server.node.admin, &["upgrade"]);
+            counter.wait_for_progress();
+            check_outcome(&server.node, [counter.stop()], Vec::new());
+        } else {
+            server.node.signal(Signal::TERM);
+            assert_eq!(server.node.wait(SOON).code(), Some(0));
+            let count = counter.stop();
+            check_outcome(&Node::start_with(server.options.clone()), [count], Vec::new());
+        }
+    }
 }
 
 #[test]

@@ -21,7 +21,7 @@ const SLOWNESS: Duration = Duration::from_secs(8);
 /// How long a stuttering node or link is interrupted at a time. Shorter than all timeouts.
 const INTERRUPTION: Duration = Duration::from_millis(400);
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Change {
     Join,
     Remove,
@@ -30,6 +30,7 @@ pub(super) enum Change {
     Crash,
     Restart,
     Upgrade,
+    Failover,
     Pause,
     Partition,
     /// Lets a node run for a tenth of the time, so that all its messages are delayed.
@@ -44,7 +45,7 @@ pub(super) enum Change {
     Rollback,
 }
 
-pub(super) const CHANGES: [Change; 15] = {
+pub(super) const CHANGES: [Change; 16] = {
     use Change::*;
     // Two changes remove a node, so joining has twice the weight.
     [
@@ -63,6 +64,7 @@ pub(super) const CHANGES: [Change; 15] = {
         Delay,
         OneWayLoss,
         StalledDisk,
+        Failover,
     ]
 };
 
@@ -74,6 +76,12 @@ impl Change {
             Change::Replicas => cluster.size() > MIN_NODES,
             _ => true,
         }
+    }
+
+    /// Whether each command that runs during the change must get its reply.
+    pub(super) fn is_planned(self) -> bool {
+        use Change::{Failover, Join, Remove, Replicas, Restart, Upgrade};
+        matches!(self, Join | Remove | Restart | Upgrade | Failover | Replicas)
     }
 
     pub(super) fn perform(
@@ -100,6 +108,9 @@ impl Change {
                 cluster.restart(machine, Signal::TERM, || traffic.wait_for_progress())
             }
             Change::Upgrade => cluster.upgrade(machine),
+            Change::Failover => {
+                cluster.command_until(machine, &["cluster", "failover"], "", |_| false);
+            }
             Change::Pause => {
                 cluster.signal(machine, Signal::STOP);
                 outage();

@@ -7,6 +7,7 @@
 
 mod changes;
 mod cluster;
+mod job_count;
 mod model;
 mod traffic;
 
@@ -17,6 +18,7 @@ use support::rng::Rng;
 
 use self::changes::{CHANGES, Change};
 use self::cluster::Cluster;
+use self::job_count::JobCount;
 use self::model::Model;
 use self::traffic::Traffic;
 
@@ -41,6 +43,7 @@ fn random_changes() {
     model.apply(&cluster);
     cluster.wait_until_settled(model.replicas);
     let traffic = Traffic::start(&cluster);
+    let mut jobs = JobCount::default();
 
     let (end, mut count) = (Instant::now() + Duration::from_secs(60 * minutes), 0);
     while count == 0 || Instant::now() < end {
@@ -52,7 +55,9 @@ fn random_changes() {
         model.advance(&cluster, cluster.pick(&mut rng));
         count += 1;
         notify(&format!("seed {seed}, step {count}: {change:?} on machine {machine}"));
-        change.perform(machine, &mut cluster, &mut model, &traffic);
+        jobs.check(change, machine, &mut cluster, |cluster| {
+            change.perform(machine, cluster, &mut model, &traffic)
+        });
         check_all_nodes(&cluster, &mut model, &traffic);
         cluster.verify_copies();
     }

@@ -1,14 +1,14 @@
 //! Operating a sharded cache: memory limits, node removal, backup and restore.
 
 use support::cluster_client::ClusterClient;
-use support::commands::run_with;
+use support::commands::{Message, run_with};
 use support::peer::{Kind, Peer};
-use support::{Client, eventually, resp};
+use support::{Client, Node, eventually, resp};
 
 use super::super::follow::Follower;
 use super::super::transfer;
 use super::ledger::Load;
-use super::{Cluster, SOON, data, gauge, has_role, isolated, unreplicated};
+use super::{Cluster, SOON, data, gauge, isolated, unreplicated};
 
 #[test]
 #[ignore = "ci: needs root"]
@@ -45,6 +45,31 @@ fn a_move_that_does_not_fit_is_refused() {
     });
 }
 
+/// Repeats the removal of one primary until `is_expected` accepts its outcome. Returns the node's index.
+#[track_caller]
+fn remove_primary(cluster: &Cluster, is_expected: fn(&Message) -> bool) -> usize {
+    // An attempt that times out may still take effect, so all attempts must name the same node.
+    let primary = cluster.primaries().last().expect("a primary");
+    let index = cluster.index_of(primary.resp);
+    let other = cluster.primaries().next().expect("another primary");
+    let number = |node: &Node| (cluster.index_of(node.resp) + 1).to_string();
+
+    eventually("`cluster remove` has its outcome", 3 * SOON, || {
+        let output = run_with(other.admin, &["cluster", "remove", &number(primary)], "");
+        println!("{output:?}");
+
+        if output.err.contains("is the leader") {
+            for voter in cluster.running().filter(|node| node.resp != primary.resp) {
+                if run_with(other.admin, &["cluster", "transfer", &number(voter)], "").good {
+                    break;
+                }
+            }
+        }
+        is_expected(&output)
+    });
+    index
+}
+
 #[test]
 #[ignore = "all: slow, needs root"]
 fn a_removed_node_passes_its_slots_on() {
@@ -55,38 +80,15 @@ fn a_removed_node_passes_its_slots_on() {
         let mut client = cluster.client();
         data::fill(&mut client);
         let (samples, load) = (data::content(&mut client), Load::start(&cluster.seeds()));
-        // The leader cannot be removed.
-        let remove =
-            |cluster: &Cluster, is_expected: &dyn Fn(&support::commands::Message) -> bool| {
-                let mut removed = None;
-                eventually("`cluster remove` has its outcome", SOON, || {
-                    let candidates = (0..4).rev().filter(|n| {
-                        cluster.nodes[*n]
-                            .as_ref()
-                            .is_some_and(|node| !has_role(node, "spare") || removed == Some(*n))
-                    });
-                    for n in candidates.collect::<Vec<_>>() {
-                        let output = run_with(
-                            cluster.any().admin,
-                            &["cluster", "remove", &(n + 1).to_string()],
-                            "",
-                        );
-                        if !output.err.contains("is the leader") {
-                            removed = Some(n);
-                            return is_expected(&output);
-                        }
-                    }
-                    false
-                });
-                removed.expect("a node")
-            };
-        let removed = remove(&cluster, &|output| output.good);
+        let removed = remove_primary(&cluster, |output| {
+            output.good || output.err.contains("there is no node")
+        });
         cluster.kill(removed);
         cluster.wait_until_balanced(3, 0);
         load.wait_for_writes();
         load.check(&mut client);
         data::assert_content(&mut client, &samples);
-        remove(&cluster, &|output| output.err.contains("no spare can replace it"));
+        remove_primary(&cluster, |output| output.err.contains("no spare can replace it"));
     });
 }
 
