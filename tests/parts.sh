@@ -254,6 +254,7 @@ run_soak() {
     tests soak "${CARGO_TEST[@]}" --test black_box -- --ignored --test-threads 2 \
         random_changes many_faults
     tests "soak: neighbours" "${CARGO_TEST[@]}" --test black_box -- --ignored neighbours::each_system
+    step "soak: queue" env PYTHONPATH="$PWD/examples/shop" "$SHOP_PYTHON" tests/applications/job_queue.py
     tests "soak: history" env PYTHONPATH="$PWD/examples/shop:$PWD/tests/applications" "$SHOP_PYTHON" \
         tests/history/main.py "$CARGO_TARGET_DIR/history-${CORELANE_SEED:-1}"
 }
