@@ -217,7 +217,10 @@ const REMEDIES: &[(&str, &str)] = &[
     ("no_issuer_keys", "start the issuer's server, or correct `issuer` and `jwksUri`"),
     ("auth_unavailable", "start the service in `forward.url`; the log has the cause"),
     ("auth_denied", "see the log of the service in `forward.url`"),
-    ("denied", "check the [AccessPolicies](../proxy/proxy.md#access-control) of the route"),
+    (
+        "denied",
+        "check the [AccessPolicies](../proxy/proxy.md#access-control) of the route, and [Lua guards](lua.md#scripts-as-guards) for an ambiguous path",
+    ),
     ("limited", "wait as `Retry-After` says, or raise the [limit](../proxy/rate-limits.md)"),
     ("no_bucket", "raise `--limit-buckets`, or end the busy script that has locked the bucket"),
     ("no_backend", "add the Service that the route names, or give it a weight above 0"),

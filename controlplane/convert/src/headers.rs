@@ -83,13 +83,8 @@ impl Headers {
             return Ok(());
         }
         check_name(name)?;
-        // The backend trusts this header, so the client's must not reach it in any case.
-        if value.is_err()
-            && lower != "host"
-            && !lower.starts_with("x-forwarded-")
-            && lower != "x-real-ip"
-        {
-            self.changes.push(HeaderChange::Remove(name.into()));
+        if value.is_err() {
+            self.hide_from_backend(name);
         }
         let choice = value?;
         let mut conditions = choice.iter().flat_map(|(when, text)| when.iter().chain(&text.source));
@@ -109,6 +104,16 @@ impl Headers {
             None => self.rules.push(rule(name, HeaderAction::Set, &[], choice)),
         }
         Ok(())
+    }
+
+    /// Removes the client's header `name`, which the backend trusts. The proxy's own headers stay.
+    pub(super) fn hide_from_backend(&mut self, name: &str) {
+        let lower = name.to_ascii_lowercase();
+        let is_own = lower == "host" || lower == "x-real-ip" || lower.starts_with("x-forwarded-");
+
+        if !is_own && !FRAMING_HEADERS.contains(&&*lower) && check_name(name).is_ok() {
+            self.changes.push(HeaderChange::Remove(name.into()));
+        }
     }
 
     /// Changes a header of all responses.

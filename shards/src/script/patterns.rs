@@ -84,8 +84,8 @@ const PLAIN_BYTES: usize = 1 << 20;
 fn find_plain(text: &[u8], wanted: &[u8]) -> Result<Option<usize>, Failed> {
     let Some(first) = wanted.first() else { return Ok(Some(0)) };
     let (mut at, mut compared) = (0, 0);
-    while let Some(next) = text[at..].iter().position(|byte| byte == first) {
-        steps::spend(1 + steps::of_bytes(next) + wanted.len() / steps::COMPARED_BYTES_PER_STEP)?;
+    while let Some(next) = memchr::memchr(*first, &text[at..]) {
+        steps::spend(2 + (next + wanted.len()) / steps::COMPARED_BYTES_PER_STEP)?;
         at += next;
         if text[at..].starts_with(wanted) {
             return Ok(Some(at));
@@ -97,7 +97,7 @@ fn find_plain(text: &[u8], wanted: &[u8]) -> Result<Option<usize>, Failed> {
             pause()?;
         }
     }
-    steps::charge(steps::of_bytes(text.len() - at));
+    steps::charge((text.len() - at) / steps::COMPARED_BYTES_PER_STEP);
     Ok(None)
 }
 

@@ -125,6 +125,17 @@ fn a_converted_site_keeps_its_cache_its_map_and_its_fallback() {
 }
 
 #[test]
+fn an_empty_optional_parameter_hides_the_header_of_the_client() {
+    let site = Converted::start(
+        "map $http_x_key $name { default ''; secret ann; }",
+        "location /a.php { fastcgi_param HTTP_X_DN $name if_not_empty; PASS }",
+    );
+
+    assert_eq!(site.get("/a.php", "X-DN: forged\r\n").text(), "/a.php,,");
+    assert_eq!(site.get("/a.php", "X-DN: forged\r\nX-Key: secret\r\n").text(), "/a.php,,ann");
+}
+
+#[test]
 fn what_is_not_converted_opens_nothing() {
     let site = Converted::start(
         "",

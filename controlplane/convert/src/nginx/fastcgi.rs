@@ -114,7 +114,7 @@ impl Converter<'_> {
         Ok(action)
     }
 
-    /// Adds the removal of a header to `headers` for each parameter `HTTP_NAME` that is lost.
+    /// Adds the removal of a header to `headers` for each parameter `HTTP_NAME` that is not sent.
     fn fastcgi_settings(
         &self,
         scope: &Scope<'_>,
@@ -139,14 +139,15 @@ impl Converter<'_> {
 
         let parameters = scope.inherited(&["fastcgi_param"]);
         for directive in parameters.iter().filter(|it| it.first() != SCRIPT_FILENAME) {
-            let Err(reason) = self.fastcgi_parameter(scope, directive, &mut settings) else {
-                continue;
-            };
+            if let Err(reason) = self.fastcgi_parameter(scope, directive, &mut settings) {
+                self.report.error(directive, &reason);
+            }
 
-            self.report.error(directive, &reason);
-            if let Some(name) = directive.first().strip_prefix("HTTP_") {
-                // The error is the one that has just been reported.
-                let _ = headers.set_in_request(&header_name(name), Err(reason));
+            if let Some(name) = directive.first().strip_prefix("HTTP_")
+                && name != "PROXY"
+                && !settings.parameters.iter().any(|(set, _)| set == directive.first())
+            {
+                headers.hide_from_backend(&header_name(name));
             }
         }
         let script = parameters.iter().rfind(|it| it.first() == SCRIPT_FILENAME);

@@ -2,7 +2,7 @@
 
 #![forbid(unsafe_code)]
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::ControlFlow;
 
 use crate::script::arguments::Failed;
@@ -39,7 +39,13 @@ impl Range {
         Some(Self { address: address.to_bits(), host_bits })
     }
 
+    /// An IPv6 range contains no IPv4 address, even if it covers their mapped forms.
     fn contains(&self, address: u128) -> bool {
+        let is_ipv4 = Ipv6Addr::from_bits(address).to_ipv4_mapped().is_some();
+        if is_ipv4 && self.host_bits > Ipv4Addr::BITS {
+            return false;
+        }
+
         (self.address ^ address).checked_shr(self.host_bits).unwrap_or(0) == 0
     }
 }

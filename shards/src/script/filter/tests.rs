@@ -351,6 +351,7 @@ fn urls_are_decoded_and_addresses_matched() {
         ("ip.in_range('2001:db8::1', '2001:db8::/32')", "true"),
         ("ip.in_range('2001:db8::1', '::/0')", "true"),
         ("ip.in_range('2001:db8::1', '0.0.0.0/0')", "false"),
+        ("ip.in_range('1.2.3.4', '::/0')", "false"),
         ("ip.in_range('11.0.0.0', {'10.0.0.0/8'})", "false"),
         ("ip.in_range('10.0.0.0/8', '10.0.0.0/8') or ip.in_range(nil, '::/0')", "false"),
         ("(pcall(ip.in_range, '10.0.0.1', '10.0.0.0/33'))", "false"),
