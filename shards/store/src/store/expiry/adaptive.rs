@@ -32,6 +32,11 @@ const GUESS_STEP: f32 = 1.2;
 /// Frequency from which each sample at the maximum age lowers it. Below, that is rarer by the square
 /// of the ratio: long pauses are normal for such keys, and forgetting them costs hits.
 const FADING_FREQUENCY: u32 = 8;
+/// Factor on the density of a frequent key that was hit since its last sample. The hottest keys share
+/// that state with many others, whose rates would otherwise decide for them.
+const RECENT_HIT_BONUS: f32 = 2.0;
+/// The age of a key right after the first sample since its last hit.
+const RECENT_HIT_AGE: usize = 1;
 /// Number of samples that the initial guess of a frequency's hit rate is worth.
 const GUESS_SAMPLES: f32 = 20.0;
 /// Number of hits that a state needs until its own hit rate weighs as much as that of its frequency.
@@ -109,6 +114,8 @@ pub(super) struct Ranking {
     evictions_until_update: u32,
     /// Grows with each sample at the maximum age, until a key loses one frequency.
     fading: u32,
+    /// The memory of an average key with its value; `usize::MAX` until that is known.
+    average_key_bytes: usize,
 }
 
 impl Default for Ranking {
@@ -118,24 +125,35 @@ impl Default for Ranking {
             densities: [0.0; STATES],
             evictions_until_update: 0,
             fading: 0,
+            average_key_bytes: usize::MAX,
         }
     }
 }
 
 impl Ranking {
+    pub(super) fn set_average_key_bytes(&mut self, bytes: usize) {
+        self.average_key_bytes = bytes.max(1);
+    }
+
     /// Counts a sample of a key, and returns the key's next state.
-    pub(super) fn sample(&mut self, state: UseState) -> UseState {
+    pub(super) fn sample(
+        &mut self,
+        state: UseState,
+        value_bytes: impl FnOnce() -> usize,
+    ) -> UseState {
         self.observed[usize::from(state.0)].samples += 1.0;
 
-        if state.age() < MAX_AGE { UseState(state.0 + 1) } else { self.fade(state) }
+        if state.age() < MAX_AGE { UseState(state.0 + 1) } else { self.fade(state, value_bytes()) }
     }
 
     /// Lowers the frequency of some keys at the maximum age. A few abandoned keys would otherwise
-    /// never be sampled often enough to disprove the guess of their frequency.
-    fn fade(&mut self, state: UseState) -> UseState {
+    /// never be sampled often enough to disprove the guess of their frequency. Large keys fade
+    /// faster, since their pauses cost more memory.
+    fn fade(&mut self, state: UseState, value_bytes: usize) -> UseState {
         const STEP: u32 = FADING_FREQUENCY.pow(2);
 
-        self.fading += u32::from(state.frequency()).pow(2).min(STEP);
+        let weight = (value_bytes / self.average_key_bytes).clamp(1, STEP as usize) as u32;
+        self.fading += (weight * u32::from(state.frequency()).pow(2)).min(STEP);
         if self.fading < STEP {
             return state;
         }
@@ -181,6 +199,9 @@ impl Ranking {
 
             for (age, density) in densities.iter_mut().enumerate() {
                 *density = best_density(&hit_rates[age..]);
+            }
+            if frequency >= usize::from(BURST_FREQUENCY) {
+                densities[RECENT_HIT_AGE] *= RECENT_HIT_BONUS;
             }
         }
     }

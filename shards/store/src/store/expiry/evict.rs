@@ -242,6 +242,12 @@ impl Store {
         if pool.ranking.as_mut().is_some_and(|it| it.advance(&self.memory.uses.hits, keys)) {
             pool.kept.clear();
             self.grow_evicted_keys();
+
+            let all_keys: usize = self.dbs.iter().map(|db| db.len()).sum();
+            let average = self.memory_of_keys() / all_keys.max(1);
+            if let Some(ranking) = &mut self.eviction_pool.ranking {
+                ranking.set_average_key_bytes(average);
+            }
         }
 
         self.sample_database(db, samples, now);
@@ -434,7 +440,11 @@ impl Store {
             let mut header = found.entry.header;
             let mut priority = 0;
             if let Some(ranking) = &mut candidates.ranking {
-                let state = ranking.sample(UseState::of_counter(header.uses()));
+                let value_bytes = || match found.entry.value() {
+                    Ok(bytes) => bytes.len(),
+                    Err(number) => db.large_values.get(number).bytes(),
+                };
+                let state = ranking.sample(UseState::of_counter(header.uses()), value_bytes);
                 priority = ranking.priority(state);
                 header = header.with_uses(state.counter());
                 candidates.aged.push((found.ptr, header));

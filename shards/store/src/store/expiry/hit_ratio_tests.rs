@@ -149,7 +149,7 @@ fn adaptive_eviction_drops_large_keys_that_were_popular() {
     let mut read = |number| cache.read(number, Expiry::Never, Now::default());
     let mut draw = zipf();
 
-    for round in 0..600 {
+    for round in 0..400 {
         if round < 60 {
             LARGE_KEYS.for_each(|number| _ = read(number));
         }
