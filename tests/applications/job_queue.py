@@ -3,6 +3,7 @@
 The soak test runs this file, which repeats all changes for `CORELANE_MINUTES`.
 """
 
+import itertools
 import json
 import os
 import signal
@@ -32,6 +33,8 @@ ALONE = "replicas: 0, acknowledge: primary"
 QUEUE_SLOT = 16383
 # On a busy machine a change can turn into an unplanned failover, which leaves commands in doubt.
 ATTEMPTS = 3
+# The soak test tolerates one miscount, and a further one in each this many runs.
+RUNS_PER_MISCOUNT = 20
 
 Change = Callable[[], object]
 
@@ -190,25 +193,20 @@ def count_jobs(port: int, changes: list[Change]) -> dict[str, int]:
 SCENARIOS = [handovers, switchovers, slot_moves]
 
 
-def check_job_counts(scenario: Callable[[Nodes], dict[str, int]]) -> int:
-    """Returns the number of jobs, each of which has arrived exactly once."""
-    attempts = []
-    for _ in range(ATTEMPTS):
-        with tempfile.TemporaryDirectory(prefix="corelane-queue-") as state, Nodes(Path(state)) as nodes:
-            counts = scenario(nodes)
-        if counts["lost"] == counts["repeated"] == 0:
-            return counts["sent"]
+def run_once(scenario: Callable[[Nodes], dict[str, int]]) -> bool:
+    """Returns whether each job has arrived exactly once."""
+    with tempfile.TemporaryDirectory(prefix="corelane-queue-") as state, Nodes(Path(state)) as nodes:
+        counts = scenario(nodes)
 
-        print(f"{scenario.__name__}: {counts}", flush=True)
-        attempts.append(counts)
-
-    raise Failure(f"{scenario.__name__} lose or repeat jobs in each attempt: {attempts}")
+    print(f"    {scenario.__name__}: {counts}", flush=True)
+    return counts["lost"] == counts["repeated"] == 0
 
 
 def queue_through_planned_changes(_: Stack) -> None:
     """The shop has a single node, so this starts its own clusters."""
     for scenario in SCENARIOS:
-        check_job_counts(scenario)
+        if not any(run_once(scenario) for _ in range(ATTEMPTS)):
+            raise Failure(f"{scenario.__name__} lose or repeat jobs in each attempt")
 
 
 def soak() -> None:
@@ -216,10 +214,12 @@ def soak() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     end = time.monotonic() + 60 * float(os.environ.get("CORELANE_MINUTES", "10"))
 
-    while True:
-        for scenario in SCENARIOS:
-            print(f"{scenario.__name__}: {check_job_counts(scenario)} jobs have arrived once", flush=True)
-        if time.monotonic() > end:
+    miscounts = 0
+    for runs, scenario in enumerate(itertools.cycle(SCENARIOS), start=1):
+        miscounts += not run_once(scenario)
+        if miscounts > 1 + runs // RUNS_PER_MISCOUNT:
+            raise Failure(f"{miscounts} of {runs} runs have lost or repeated jobs")
+        if runs >= len(SCENARIOS) and time.monotonic() > end:
             return
 
 

@@ -44,5 +44,5 @@ def main() -> None:
             tls.write(data)
 
 
-with suppress(ConnectionError):
+with suppress(ConnectionError, ssl.SSLZeroReturnError):
     main()

@@ -307,6 +307,10 @@ fn run(change: Change, seed: u64, trace: &mut Trace) -> Result<(), String> {
     let mut world = World::with(plan, rng, None, trace);
 
     report(&mut world, 0, &[&format!("SET long {}", "v".repeat(LONG_VALUE_BYTES))]);
+    if seed.is_multiple_of(2) {
+        // The homes then hold some forwarded commands.
+        report(&mut world, 0, &["CONFIG SET maxmemory-clients 1mb"]);
+    }
     for job in 0..JOBS {
         report(&mut world, 0, &[&format!("LPUSH {} {job}", QUEUES[job % QUEUES.len()])]);
     }

@@ -314,6 +314,11 @@ fn exchange<'a>(
 /// and first argument.
 fn last_reply(server: &Server, unit: &Unit, replies: Vec<Value>) -> Result<Value, String> {
     replies.into_iter().zip(&unit.commands).try_fold(Value::Nil, |_, (reply, command)| {
+        // EXEC returns the errors of its commands inside its array.
+        let items = reply.as_sequence().filter(|_| unit.commands.len() > 1).unwrap_or_default();
+        let failed = items.iter().position(|item| matches!(item, Value::ServerError(_)));
+        let command = failed.and_then(|index| unit.body().get(index)).unwrap_or(command);
+
         server.check(reply).map_err(|error| {
             let words = command.args_iter().take(2).filter_map(|arg| match arg {
                 redis::Arg::Simple(word) => Some(String::from_utf8_lossy(word)),

@@ -1,8 +1,8 @@
 //! Writes imported keys to a node or cluster.
 //!
 //! A collection and its expiry are written in one transaction, so no client sees a partial value
-//! and no key is left without its TTL. Only a value too large for a transaction is written without
-//! MULTI.
+//! and no key is left without its TTL. Only a value too large for a transaction is written in
+//! pieces.
 
 use std::collections::BTreeMap;
 
@@ -21,9 +21,9 @@ use crate::restore::words::{Words, words};
 /// The default `proto-max-bulk-len`.
 const DEFAULT_MAX_ARGUMENT_BYTES: usize = 512 << 20;
 /// Maximum size of a transaction, since a server queues at most 1 GiB. Larger keys are written
-/// without MULTI.
+/// in pieces.
 const MAX_TRANSACTION_BYTES: usize = 512 << 20;
-/// Size of each pipeline of a key that is written without MULTI.
+/// Size of each pipeline of a key that is written in pieces.
 const PIPELINE_BYTES: usize = 1 << 20;
 
 /// Error message for a source with several databases when the target URL selects a single database.

@@ -49,15 +49,19 @@ impl Drop for Queue {
     }
 }
 
-/// The kinds of planned changes whose last instance has lost or repeated a job.
+/// On a busy machine a planned change can turn into an unplanned failover, which leaves commands in
+/// doubt. So one change may miscount, and a further one in each this many.
+const CHANGES_PER_MISCOUNT: usize = 50;
+
+/// The number of planned changes so far, and those that have lost or repeated a job.
 #[derive(Default)]
 pub(super) struct JobCount {
-    suspects: Vec<Change>,
+    changes: usize,
+    miscounts: Vec<Change>,
 }
 
 impl JobCount {
-    /// Runs `perform`, which makes `change` on `machine`. On a busy machine a planned change can turn
-    /// into an unplanned failover, so it fails only at the second miscount of a kind in a row.
+    /// Runs `perform`, which makes `change` on `machine`.
     pub(super) fn check(
         &mut self,
         change: Change,
@@ -78,11 +82,12 @@ impl JobCount {
 
         let counts = queue.finish();
         notify(&format!("jobs through {change:?}: {counts}"));
-        if counts["lost"] == 0 && counts["repeated"] == 0 {
-            self.suspects.retain(|suspect| *suspect != change);
-        } else {
-            assert!(!self.suspects.contains(&change), "{change:?} miscounts jobs again: {counts}");
-            self.suspects.push(change);
+        self.changes += 1;
+        if counts["lost"] != 0 || counts["repeated"] != 0 {
+            self.miscounts.push(change);
         }
+
+        let tolerated = 1 + self.changes / CHANGES_PER_MISCOUNT;
+        assert!(self.miscounts.len() <= tolerated, "jobs were miscounted in {:?}", self.miscounts);
     }
 }

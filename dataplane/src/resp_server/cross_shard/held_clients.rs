@@ -35,8 +35,8 @@ pub(in crate::resp_server) struct HeldClients {
     queue: VecDeque<(RemoteConn, Hold)>,
     members: HashSet<RemoteConn>,
     overdue_at: Nanos,
-    /// Whether the clients that resume right now have waited for [`MAX_HOLD`].
-    is_overdue: bool,
+    /// Set while clients resume after [`MAX_HOLD`], or for a planned change.
+    ignores_node_hold: bool,
 }
 
 impl HeldClients {
@@ -58,7 +58,8 @@ impl HeldClients {
     /// Whether the next command of a client that is held from `hold` must wait.
     #[inline]
     pub(super) fn must_hold(&self, shard: &Shard, node: &NodeHolds, hold: Hold) -> bool {
-        shard.is_transit_full() || !node.is_empty() && !self.is_overdue && node.strictest() >= hold
+        shard.is_transit_full()
+            || !node.is_empty() && !self.ignores_node_hold && node.strictest() >= hold
     }
 
     /// Keeps a client's commands queued. It must have no lock request and no suspended script.
@@ -86,22 +87,26 @@ impl RespServer {
         &mut self,
         cx: &mut Context<'_, D>,
     ) {
+        // A planned change waits for started commands, but never for readers.
+        let is_draining = self.drain.is_active() || cx.is_handing_over();
         let Some(held) = self.cross.as_mut().map(|cross| &mut cross.held) else { return };
-        if cx.shard.is_transit_full() {
-            return;
-        }
 
-        held.is_overdue = cx.now.mono >= held.overdue_at;
-        if held.is_overdue {
+        let is_overdue = cx.now.mono >= held.overdue_at;
+        if is_overdue {
             held.overdue_at = cx.now.mono.after(MAX_HOLD);
         }
+        held.ignores_node_hold = is_overdue || is_draining;
 
-        for _ in 0..held.queue.len() {
-            let Some(cross) = self.cross.as_mut().filter(|_| !cx.shard.is_transit_full()) else {
+        for turn in 0..held.queue.len() {
+            // The replies in transit may wait for a stalled shard.
+            let is_forced = is_overdue && turn == 0;
+            if !is_forced && cx.shard.is_transit_full() {
                 break;
-            };
+            }
+
+            let Some(cross) = &mut self.cross else { break };
             let Some((client, hold)) = cross.held.queue.pop_front() else { break };
-            if cross.held.must_hold(cx.shard, &cx.node[0].budget_holds, hold) {
+            if !is_forced && cross.held.must_hold(cx.shard, &cx.node[0].budget_holds, hold) {
                 cross.held.queue.push_back((client, hold));
                 continue;
             }
@@ -113,6 +118,8 @@ impl RespServer {
             self.apply_effects(cx);
         }
 
-        self.cross.iter_mut().for_each(|cross| cross.held.is_overdue = false);
+        if let Some(cross) = &mut self.cross {
+            cross.held.ignores_node_hold = false;
+        }
     }
 }

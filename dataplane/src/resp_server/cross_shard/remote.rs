@@ -25,7 +25,6 @@ use super::held_clients::held_from;
 use super::in_flight::{BusyScript, CrossShard, RemoteBatch, busy_error, is_busy_with};
 use super::lock_queue::{Grant, RemoteConn, WaitingCommand};
 use crate::resp_server::blocking::reservations::Holder;
-use crate::resp_server::budget_hold::Hold;
 use crate::resp_server::conn::Reason;
 use crate::resp_server::execute::batch::{BatchEntry, Source};
 use crate::resp_server::output::export::send_dump_chunk;
@@ -37,6 +36,9 @@ use crate::shard::message::{self, CommandBatch, CommandHeader, REPLY_BYTES_MAX, 
 
 /// The placeholder connection key for requests forwarded from other shards.
 const NO_CONN: ConnKey = ConnKey { index: u32::MAX, generation: 0 };
+/// Size from which the replies of commands that had to wait count as in transit. Thousands of clients
+/// may resume at once.
+const MIN_CHARGED_BYTES: usize = 1 << 10;
 
 impl RespServer {
     /// Puts another shard's requests into the batch.
@@ -151,11 +153,8 @@ impl RespServer {
         let client = RemoteConn { shard: *from, conn: reply_to.conn };
         // The sender decides, since the shards change their role at different times.
         let read = head.is_replica_read.then(|| resolve(head.spec, &args));
-        // Most writes have short replies, or free as much memory as their replies take.
         let new_hold = hold.filter(|hold| {
-            (*hold < Hold::All || !head.spec.flags.has(Flags::WRITE))
-                && held.must_hold(cx.shard, &cx.node[0].budget_holds, *hold)
-                && !lock_queue.has(client)
+            held.must_hold(cx.shard, &cx.node[0].budget_holds, *hold) && !lock_queue.has(client)
         });
         if let Some(spec) = read {
             if reads.has(client) || !cx.shard.can_read_now(head.db, spec, &args, cx.now) {
@@ -366,7 +365,11 @@ impl RespServer {
         }
 
         cx.now = now;
-        if let Some(mesh) = cx.mesh.as_mut().filter(|_| charge.bytes() > 0) {
+        if is_charged
+            && reply_bytes >= MIN_CHARGED_BYTES
+            && let Some(mesh) = &mut cx.mesh
+        {
+            charge.resize(cx.shard, reply_bytes);
             let sent = Message::RepliesSent(client.conn, charge);
             mesh.post(client.shard, message::Message::Resp(sent));
         }
