@@ -107,7 +107,7 @@ pub(crate) enum Command {
         #[command(flatten)]
         namespace: super::namespace::FilesNamespace,
     },
-    /// Print the documents that replace a configuration of nginx or Caddy. Needs no node.
+    /// Print the documents that replace a configuration of nginx, Caddy or Envoy's rate limit service. Needs no node.
     Convert(convert::ConvertOptions),
     /// Describe a kind of document, one of its fields, or the way of a request.
     #[command(args_conflicts_with_subcommands = true, disable_help_subcommand = true)]
@@ -170,7 +170,7 @@ pub(crate) enum Command {
         #[arg(value_name = "DIR")]
         directory: PathBuf,
     },
-    /// Replace the process of a running node with the installed binary, without refusing connections.
+    /// Replace the process of a running node or sidecar with the installed binary, without refusing connections.
     Upgrade(client::UpgradeOptions),
     /// Add nodes that share one configuration, and manage them.
     Cluster(client::ClusterOptions),

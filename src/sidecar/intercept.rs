@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::process::{Command, Stdio};
 
 use clap::Args;
-use controlplane::mesh::{ADMIN_PORT, INBOUND_PORT, OUTBOUND_PORT, PortRanges};
+use controlplane::mesh::{ADMIN_PORT, INBOUND_PORT, OUTBOUND_PORT, PortRanges, chosen_server_mark};
 use serde::{Deserialize, Serialize};
 
 use super::sockets::DNS_PORT;
@@ -145,7 +145,29 @@ fn table(options: &Rules, name_servers: &[IpAddr]) -> Option<String> {
         input.push(format!("fib daddr type local meta l4proto tcp redirect to :{INBOUND_PORT}"));
     }
     let prerouting = chain("prerouting", input);
-    Some(format!("table {TABLE} {{\n{}{prerouting}}}\n", chain("output", output)))
+    let postrouting = mark_name_servers(name_servers);
+    Some(format!("table {TABLE} {{\n{}{prerouting}{postrouting}}}\n", chain("output", output)))
+}
+
+/// Builds the chain that tells the sidecar to which server a redirected query was sent. IPv6 has no
+/// spare loopback addresses for that.
+fn mark_name_servers(name_servers: &[IpAddr]) -> String {
+    let mark = |(index, server): (u8, &IpAddr)| {
+        let source = chosen_server_mark(index);
+        format!(
+            "    ct status dnat ct original ip daddr {server} udp dport {DNS_PORT} snat ip to {source}\n"
+        )
+    };
+    let servers = (0..=u8::MAX).zip(name_servers).filter(|(_, server)| server.is_ipv4());
+    let rules: String = servers.map(mark).collect();
+
+    // A single server needs no mark.
+    if name_servers.len() < 2 || rules.is_empty() {
+        return String::new();
+    }
+    format!(
+        "  chain postrouting {{\n    type nat hook postrouting priority 100; policy accept;\n{rules}  }}\n"
+    )
 }
 
 /// Builds the nft rules that exempt `ports` from interception: one per range, since nft rejects a

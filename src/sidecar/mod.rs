@@ -11,11 +11,12 @@ mod metrics;
 pub(crate) mod options;
 mod pod;
 pub(crate) mod proxy;
+mod registration;
 mod routing;
 mod run;
 mod socket_balancer;
 mod sockets;
 pub(crate) mod tls;
+mod upgrade;
 
-pub(crate) use routing::settings;
 pub(crate) use run::run;

@@ -12,7 +12,7 @@ use net::otlp::Collector;
 
 use crate::node::observe::log_options::LogOptions;
 use crate::node::options::join_from_environment;
-use crate::node::options::{DriverFlag, LOG, Listen, address_as_in, listen_as_in};
+use crate::node::options::{DriverFlag, LOG, Listen, address_as_in, listen_as_in, stream_seconds};
 
 const MAX_PORTS: usize = 64;
 
@@ -57,13 +57,17 @@ pub(crate) struct SidecarOptions {
     /// this flag.
     #[arg(long, value_name = "FILE", requires = "transparent", conflicts_with = "port")]
     service_account_token: Option<PathBuf>,
-    /// Directory for the last view and the certificate, so that the sidecar can restart while the
-    /// control plane is down. Default: none.
+    /// Directory of this sidecar for its quotas, the last view and the certificate, so that it can
+    /// restart while the control plane is down. Default: none.
     #[arg(long, value_name = "DIR")]
     pub(super) data_dir: Option<PathBuf>,
     /// Time that open requests and connections have to finish after SIGTERM. Maximum: 1d.
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = crate::durations::seconds_in(0..=86_400_u32))]
     pub(super) drain_timeout: u32,
+    /// Time for which streams and TCP connections may run out in the old process after an upgrade, if
+    /// that is longer than --drain-timeout. Maximum: 7d.
+    #[arg(long, value_name = "DURATION", value_parser = stream_seconds)]
+    pub(super) keep_streams: Option<u32>,
     /// Kernel interface for network I/O.
     #[arg(long, value_enum, default_value_t = DriverFlag::Auto)]
     pub(super) driver: DriverFlag,

@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 use std::net::TcpListener;
 use std::os::fd::OwnedFd;
+use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use std::time::Duration;
 use controlplane::mesh::{Plan, PortKey};
 use dataplane::limits::{LimitService, LimitServiceSetup};
 use dataplane::publish::{Publisher, UpdateError, publication};
-use dataplane::shard::{ProtocolSetup, RunState, Setup, ShardHandle, ShardRunner};
+use dataplane::shard::{ProtocolSetup, RunState, Setup, ShardHandle, ShardRunner, UpgradePhase};
 use driver::peer::PeerLinks;
 use driver::tls::TlsConfigs;
 use driver::{Waker, select};
@@ -67,6 +68,13 @@ impl ListenerTable {
         }
     }
 
+    /// Makes the next configuration stop listening on a listener's socket.
+    pub(crate) fn close(&mut self, key: &ListenerKey) {
+        if let Some(number) = self.numbers.get(key) {
+            self.sockets[usize::from(*number)] = None;
+        }
+    }
+
     /// The placeholder port under which the proxy configuration lists socket number `dispatcher`,
     /// which hands its connections to other listeners. Placeholders count down from 65535, to avoid
     /// the ports of the mesh's routes, which count up from 1.
@@ -96,6 +104,8 @@ pub(crate) struct ProxyOptions {
     pub(crate) drain_timeout: Duration,
     pub(crate) access_log: Option<LogSender>,
     pub(crate) traces: Option<TraceSetup>,
+    /// Where quotas are saved.
+    pub(crate) data_dir: Option<PathBuf>,
 }
 
 /// The running proxy shard of a sidecar or mesh gateway. It accepts no connections before the first
@@ -142,7 +152,7 @@ impl MeshProxy {
             shards: 1,
             max_buckets: settings.limit_buckets,
             directory: PeerLinks::new(1).0.directory().clone(),
-            data_dir: None,
+            data_dir: options.data_dir,
             is_rejoining: false,
         })
         .map_err(|error| format!("cannot start the limit service: {error}"))?;
@@ -221,6 +231,11 @@ impl MeshProxy {
 
     pub(crate) fn order(&self, state: RunState) {
         self.handle.order(state, &self.waker);
+    }
+
+    pub(crate) fn set_upgrade_phase(&self, phase: UpgradePhase) {
+        self.handle.upgrade.set_phase(phase);
+        self.waker.wake();
     }
 
     pub(crate) fn has_ended(&self) -> bool {

@@ -8,11 +8,9 @@ use credentials::AuthInputs;
 use driver::tls::TlsConfigs;
 use net::dns::Names;
 use proxy::{
-    ActiveInputs, Direction, DispatchTable, ListenerRole, MeshInputs, TunnelListener,
+    ActiveInputs, Departure, Direction, DispatchTable, ListenerRole, MeshInputs, TunnelListener,
     pod_server_name,
 };
-use routing::config::ProxySettings;
-use shards::time::Nanos;
 
 use super::pod;
 use super::proxy::{ListenerKey, ListenerTable, MeshProxy};
@@ -25,20 +23,6 @@ use crate::node::config::{auth, dns};
 /// The numbers of the IPv4 and IPv6 sockets that dispatch inbound connections to their listeners.
 const INBOUND: [u16; 2] = [0, 3];
 const INTERCEPTED: [u16; 2] = [1, 2];
-
-const DAY: Nanos = Nanos(86_400 * Nanos::SECOND.0);
-const YEAR: Nanos = Nanos(365 * DAY.0);
-
-/// Returns the mesh's proxy settings. Timeouts are effectively disabled, since applications had
-/// none without a sidecar; routes can set their own.
-pub(crate) fn settings() -> ProxySettings {
-    ProxySettings {
-        body_timeout: Some(YEAR),
-        response_timeout: YEAR,
-        tunnel_timeout: DAY,
-        ..ProxySettings::default()
-    }
-}
 
 /// The TLS server names under which callers reach an inbound listener.
 fn server_names(spec: &SidecarSpec, view: &View, key: &PortKey) -> Vec<String> {
@@ -73,6 +57,7 @@ pub(super) struct Routing {
     pub(super) names: Names,
     affinities: Affinities,
     auth: AuthInputs,
+    departure: Option<Arc<Departure>>,
 }
 
 impl Routing {
@@ -101,7 +86,25 @@ impl Routing {
             names,
             affinities: Affinities::default(),
             auth: AuthInputs::default(),
+            departure: None,
         }
+    }
+
+    /// Makes the next [`Self::serve`] close the inbound ports, and drain their connections.
+    pub(super) fn depart(&mut self) {
+        for number in INBOUND {
+            self.proxy.listeners.close(&ListenerKey::Dispatcher(number));
+        }
+        self.departure = Some(Arc::default());
+    }
+
+    /// Whether only idle HTTP connections of the program are left after [`Self::depart`].
+    pub(super) fn has_departed(&self) -> bool {
+        let stats = &self.proxy.handle.protocols;
+        let is_http_idle = stats.http.connections.get() == 0
+            || self.departure.as_ref().is_some_and(|departure| departure.is_idle());
+
+        is_http_idle && stats.tcp.connections.get() == 0
     }
 
     /// Applies a mesh snapshot to the proxy.
@@ -118,7 +121,8 @@ impl Routing {
         if let Some(own) = &view.pod {
             pod::complete_endpoints(&mut endpoints, &plan, (view, own), &mut self.affinities);
         }
-        let mut mesh = MeshInputs { endpoints, ..MeshInputs::default() };
+        let mut mesh =
+            MeshInputs { endpoints, departure: self.departure.clone(), ..MeshInputs::default() };
         let (mut inbound, mut outbound) = (DispatchTable::default(), DispatchTable::default());
         let mut certificates = TlsConfigs::default();
         let is_exported =
@@ -179,8 +183,7 @@ impl Routing {
         self.names.follow(&wanted, dns::TIMEOUT).map_err(|error| format!("names: {error}"))?;
         self.names.retain(&wanted);
         let resolved = dns::resolved(config, &self.names.answers(), &Listeners::default());
-        let mut settings = settings();
-        settings.max_head_bytes = plan.max_head_bytes.unwrap_or(settings.max_head_bytes);
+        let settings = proxy::sidecar_settings(&plan.settings);
         self.auth = auth::inputs(&plan.auth, &self.auth, None);
         let (auth, tls) =
             (self.auth.clone(), UpstreamCertificates::default().of(&plan.auth.backend_tls)?);

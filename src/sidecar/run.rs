@@ -1,28 +1,34 @@
 //! The main thread of a sidecar: handles mesh configuration updates, the application's health
 //! checks and signals.
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use controlplane::mesh::{Agent, AgentEvent, Instance, Prober, Snapshot};
-use dataplane::shard::RunState;
+use controlplane::mesh::{Agent, AgentEvent, AgentHandover, Prober, Snapshot};
+use dataplane::shard::{RunState, UpgradePhase};
 use driver::tls::UpstreamTls;
 use net::dns::Names;
 use proxy::TraceSetup;
 use sd_notify::NotifyState;
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use shards::time::Nanos;
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR2};
 use signal_hook::iterator::Signals;
 
 use super::metrics::Status;
 use super::options::{SidecarOptions, probes_from_environment};
 use super::proxy::{MeshProxy, ProxyOptions};
 use super::routing::Routing;
-use super::socket_balancer;
 use super::sockets::{self, Sockets};
+use super::upgrade::Upgrader;
+use super::{registration, socket_balancer};
 use crate::node::observe::access_log::{self, LogThread};
 use crate::node::observe::logging::Log;
 use crate::node::observe::{host, traces};
+use crate::node::upgrade::UpgradeError;
+use crate::node::upgrade::requests::{Client, Requests};
+use crate::node::upgrade::sidecar::{Predecessor, SidecarError, installed_program};
 
 /// How long a sidecar keeps accepting connections after deregistering, so that all callers learn of
 /// it.
@@ -30,6 +36,8 @@ const GRACE: Duration = Duration::from_secs(2);
 /// Interval at which the sidecar polls the application's health and checks whether its proxy has
 /// exited.
 const TICK: Duration = Duration::from_millis(100);
+/// How long the old process of an upgrade stays only for the DNS queries that it has forwarded.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 enum Event {
     Agent(AgentEvent),
@@ -43,7 +51,19 @@ enum Phase {
     Serving,
     /// The sidecar has deregistered, and keeps serving until the given time.
     Leaving(Instant),
-    Draining,
+    /// Inbound connections drain, while outbound ones are served until the given time at most.
+    Departing(Instant),
+    /// The last connections drain, until the given time at most.
+    Draining(Instant),
+    /// The new process of an upgrade serves, and this one finishes its requests and streams.
+    Retired,
+}
+
+/// The sockets that the agent's thread serves.
+struct AgentSockets {
+    admin: Option<TcpListener>,
+    dns: Vec<UdpSocket>,
+    prober: Prober,
 }
 
 struct Sidecar {
@@ -57,59 +77,103 @@ struct Sidecar {
     is_configured: bool,
     /// The instance's readiness as the cluster last recorded it.
     registered: Option<bool>,
+    /// Whether an upgrade has started this process, which continues the old one's registration.
+    is_successor: bool,
     phase: Phase,
+    drain_timeout: Duration,
     /// Why the control plane has rejected the sidecar's token.
     rejection: Option<String>,
+    upgrader: Upgrader,
+    /// Whether SIGTERM or SIGINT has arrived, even if its event still waits.
+    is_signalled: Arc<AtomicBool>,
 }
 
-/// Runs a sidecar until a signal stops it or its token is rejected.
+/// Runs a sidecar until a signal stops it, an upgrade replaces it, or its token is rejected.
 ///
 /// # Errors
 /// Startup fails, the proxy fails, or the token is rejected.
 pub(crate) fn run(options: &SidecarOptions, log: &Log) -> Result<(), String> {
+    let mut predecessor = Predecessor::receive()
+        .map_err(|error| format!("cannot take over from the previous process: {error}"))?;
+
+    let outcome = start(options, log, &mut predecessor);
+    if let (Err(reason), Some(predecessor)) = (&outcome, &predecessor) {
+        predecessor.report_failure(reason);
+    }
+    outcome
+}
+
+/// Takes `predecessor` once this process serves in its place.
+fn start(
+    options: &SidecarOptions,
+    log: &Log,
+    predecessor: &mut Option<Predecessor>,
+) -> Result<(), String> {
     let (join, spec) = options.check().map_err(|error| error.to_string())?;
     let table = probes_from_environment().map_err(|error| error.to_string())?;
     let prober = Prober { table, tls: UpstreamTls::unverified()?.without_alpn() };
+
+    let inherited = predecessor.as_ref().map(|it| serde_json::from_slice(&it.state)).transpose();
+    let inherited: Option<AgentHandover> = inherited
+        .map_err(|error| format!("cannot read the state of the previous process: {error}"))?;
+    if let Some(predecessor) = predecessor.as_ref().filter(|it| it.is_check()) {
+        predecessor.report_checked();
+        return Ok(());
+    }
+
     let (sender, events) = mpsc::channel();
-    forward_signals(sender.clone()).map_err(|error| format!("cannot catch signals: {error}"))?;
+    let is_signalled = forward_signals(sender.clone())
+        .map_err(|error| format!("cannot catch signals: {error}"))?;
     host::check_for_sidecar();
     if spec.token_file.is_some() {
         socket_balancer::check(join.addresses.clone());
     }
-    let sockets = Sockets::open(options, &spec)?;
+
+    let inherited_sockets = predecessor.as_ref().map_or(&[][..], |it| &it.sockets);
+    let sockets = Sockets::open(options, &spec, inherited_sockets)?;
     let (access_log, mut lines) = access_log::start(options.access_log.as_deref(), 1)?;
     let (_traces, mut spans) =
         traces::start_for(options.otlp.clone(), spec.name.to_string(), None, 1)?;
+    let drain_timeout = Duration::from_secs(options.drain_timeout.into());
     let proxy_options = ProxyOptions {
         thread_name: "shard-0",
         driver: options.driver,
-        drain_timeout: Duration::from_secs(options.drain_timeout.into()),
+        drain_timeout,
         access_log: lines.pop(),
         traces: spans.pop().map(|sender| TraceSetup { sender, percent: options.trace_percent }),
+        data_dir: options.data_dir.clone(),
     };
     let proxy = MeshProxy::start(proxy_options, log)?;
+    if predecessor.is_some() {
+        proxy.set_upgrade_phase(UpgradePhase::Standby);
+    }
+
+    // Kubernetes replaces the pod instead.
+    let requests = spec.token_file.is_none().then(|| Requests::listen(proxy.served.clone(), None));
     let status = Arc::new(Status::new(spec.name.clone(), &proxy));
-    let (of_agent, of_names) = (sender.clone(), sender);
+    let of_agent = sender.clone();
     let report = Box::new(move |event| drop(of_agent.send(Event::Agent(event))));
     let start_agent = || {
-        let agent =
-            Agent::start(&join, &spec, options.data_dir.as_deref(), status.clone(), report)?;
-        sockets.admin.map_or(Ok(()), |socket| agent.serve_admin(socket, status.clone(), prober))?;
-        sockets.dns.into_iter().try_for_each(|it| agent.serve_dns(it, spec.name.namespace()))?;
-        let (delegate, link) = (proxy.limits.delegate(), agent.limit_link());
+        let data_dir = options.data_dir.as_deref();
+        let agent = Agent::start(&join, &spec, data_dir, inherited, status.clone(), report)?;
+
+        let delegate = proxy.limits.delegate();
+        let link = agent.limit_link();
         let forward = move || super::limits::forward(&delegate, link);
         std::thread::Builder::new().name("limit-link".into()).spawn(forward)?;
         std::io::Result::Ok(agent)
     };
     let agent = start_agent().map_err(|error| error.to_string())?;
-    let names = Names::new(Vec::new(), Box::new(move || drop(of_names.send(Event::Names))));
+    let names = Names::new(Vec::new(), Box::new(move || drop(sender.send(Event::Names))));
+
     let announce = |line: &str| match access_log::is_stdout(options.access_log.as_deref()) {
         true => eprintln!("{line}"),
         false => drop(crate::stdout::print_text(&format!("{line}\n"))),
     };
     announce(&format!("sidecar of {}", spec.name));
     sockets.described.iter().for_each(|line| announce(line));
-    let sidecar = Sidecar {
+
+    let mut sidecar = Sidecar {
         routing: Routing::new(spec, proxy, sockets.proxy, names),
         agent,
         status,
@@ -118,54 +182,171 @@ pub(crate) fn run(options: &SidecarOptions, log: &Log) -> Result<(), String> {
         snapshot: None,
         is_configured: false,
         registered: None,
+        is_successor: predecessor.is_some(),
         phase: Phase::Serving,
+        drain_timeout,
         rejection: None,
+        upgrader: Upgrader {
+            program: installed_program(predecessor.as_ref()),
+            sockets: sockets.shared,
+            keep_streams: options.keep_streams,
+        },
+        is_signalled,
     };
-    sidecar.follow(&events, || {
+
+    let agent_sockets = AgentSockets { admin: sockets.admin, dns: sockets.dns, prober };
+    match predecessor {
+        Some(old) => sidecar.take_over(old, &events, agent_sockets)?,
+        None => sidecar.serve_from_agent(agent_sockets)?,
+    }
+    let is_successor = predecessor.take().is_some();
+
+    sidecar.follow(&events, requests.as_ref(), || {
         announce("ready");
-        let _ = sd_notify::notify(&[NotifyState::Ready]); // there may be no service manager
+        if !is_successor {
+            let _ = sd_notify::notify(&[NotifyState::Ready]); // there may be no service manager
+        }
     })
 }
 
-fn forward_signals(events: mpsc::Sender<Event>) -> std::io::Result<()> {
-    let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP])?;
-    let forward = move || signals.forever().for_each(|it| drop(events.send(Event::Signal(it))));
-    std::thread::Builder::new().name("signals".into()).spawn(forward).map(drop)
+/// Passes signals on as events. Returns a flag that is set by those that stop the sidecar.
+fn forward_signals(events: mpsc::Sender<Event>) -> std::io::Result<Arc<AtomicBool>> {
+    let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP, SIGUSR2])?;
+    let is_signalled = Arc::<AtomicBool>::default();
+
+    let flag = is_signalled.clone();
+    let forward = move || {
+        for signal in signals.forever() {
+            flag.fetch_or(matches!(signal, SIGTERM | SIGINT), Ordering::Relaxed);
+            drop(events.send(Event::Signal(signal)));
+        }
+    };
+    std::thread::Builder::new().name("signals".into()).spawn(forward)?;
+    Ok(is_signalled)
 }
 
 impl Sidecar {
+    fn serve_from_agent(&mut self, sockets: AgentSockets) -> Result<(), String> {
+        if let Some(socket) = sockets.admin {
+            (self.agent.serve_admin(socket, self.status.clone(), sockets.prober))
+                .map_err(|error| format!("--admin: {error}"))?;
+        }
+
+        for socket in sockets.dns {
+            (self.agent.serve_dns(socket, self.routing.spec.name.namespace()))
+                .map_err(|error| format!("--transparent: {error}"))?;
+        }
+        Ok(())
+    }
+
+    /// Serves the inherited view, and begins to accept once the program's health is known.
+    fn take_over(
+        &mut self,
+        predecessor: &Predecessor,
+        events: &mpsc::Receiver<Event>,
+        sockets: AgentSockets,
+    ) -> Result<(), String> {
+        predecessor.report_checked();
+        while !self.follow_health() {
+            match events.recv_timeout(TICK / 10) {
+                Ok(Event::Agent(AgentEvent::Changed(snapshot))) => {
+                    self.snapshot = Some(snapshot);
+                    self.serve()?;
+                }
+                Ok(Event::Agent(AgentEvent::Rejected(reason))) => return Err(reason),
+                Ok(Event::Signal(SIGTERM | SIGINT)) => return Err("it was told to stop".into()),
+                Ok(Event::Signal(SIGHUP)) => _ = self.handle(Event::Signal(SIGHUP), None),
+                Ok(Event::Names) => self.serve()?,
+                _ => {}
+            }
+        }
+
+        if let Some(quotas) = &predecessor.quotas {
+            self.routing.proxy.limits.inherit(quotas.clone());
+        }
+        self.serve_from_agent(sockets)?;
+        self.routing.proxy.set_upgrade_phase(UpgradePhase::Serve);
+        predecessor.report_ready();
+        Ok(())
+    }
+
     fn follow(
         mut self,
         events: &mpsc::Receiver<Event>,
+        requests: Option<&Requests>,
         on_start: impl FnOnce(),
     ) -> Result<(), String> {
         let mut on_start = Some(on_start);
         while !self.routing.proxy.has_ended() {
             let mut has_changed = false;
             for event in events.recv_timeout(TICK).into_iter().chain(events.try_iter()) {
-                has_changed |= self.handle(event);
+                has_changed |= self.handle(event, requests);
             }
-            if has_changed {
-                self.serve();
+            if has_changed && let Err(reason) = self.serve() {
+                tracing::error!("{reason}");
             }
             crate::node::config::dns::refresh_failed(
                 &self.routing.names,
                 &self.routing.proxy.served,
             );
-            match self.phase {
-                Phase::Serving => self.follow_health(),
-                Phase::Leaving(until) if until <= Instant::now() => {
-                    self.phase = Phase::Draining;
-                    self.routing.proxy.order(RunState::Drain);
-                }
-                Phase::Leaving(_) | Phase::Draining => {}
-            }
+
+            self.advance_phase();
             if self.has_started() {
                 on_start.take().into_iter().for_each(|announce| announce());
             }
+            if let Some(requests) = requests {
+                requests.serve_sidecar(|keep_streams| self.upgrade(keep_streams));
+            }
+        }
+
+        let deadline = Instant::now() + QUERY_TIMEOUT;
+        while self.agent.has_open_queries() && Instant::now() < deadline {
+            std::thread::sleep(TICK / 10);
         }
         self.routing.proxy.join()?;
         self.rejection.map_or(Ok(()), Err)
+    }
+
+    fn advance_phase(&mut self) {
+        let now = Instant::now();
+        match self.phase {
+            Phase::Serving => _ = self.follow_health(),
+            Phase::Leaving(until) if until <= now => {
+                self.routing.depart();
+                let deadline = now + self.drain_timeout;
+                match self.is_configured && self.serve().is_ok() {
+                    true => self.phase = Phase::Departing(deadline),
+                    false => self.drain(deadline),
+                }
+            }
+            Phase::Departing(deadline) | Phase::Draining(deadline) if deadline <= now => {
+                self.routing.proxy.order(RunState::Stop);
+            }
+            Phase::Departing(deadline) if self.routing.has_departed() => self.drain(deadline),
+            Phase::Leaving(_) | Phase::Departing(_) | Phase::Draining(_) | Phase::Retired => {}
+        }
+    }
+
+    fn drain(&mut self, deadline: Instant) {
+        self.phase = Phase::Draining(deadline);
+        self.routing.proxy.order(RunState::Drain);
+    }
+
+    fn upgrade(&mut self, keep_streams: Option<u32>) -> Result<u32, UpgradeError> {
+        match self.phase {
+            Phase::Serving => {}
+            Phase::Retired => return Err(UpgradeError::InProgress),
+            _ => return Err(SidecarError::ShuttingDown.into()),
+        }
+
+        let proxy = &self.routing.proxy;
+        let is_interrupted = || self.is_signalled.load(Ordering::Relaxed);
+        let outcome = self.upgrader.run(proxy, &mut self.agent, keep_streams, &is_interrupted);
+
+        if proxy.handle.upgrade.phase() == UpgradePhase::Retire {
+            self.phase = Phase::Retired;
+        }
+        outcome
     }
 
     /// Whether the sidecar is serving and known to its callers. A sidecar restored from saved state
@@ -176,7 +357,7 @@ impl Sidecar {
     }
 
     /// Handles an event, and returns whether the proxy needs a new configuration.
-    fn handle(&mut self, event: Event) -> bool {
+    fn handle(&mut self, event: Event, requests: Option<&Requests>) -> bool {
         match event {
             Event::Agent(AgentEvent::Changed(snapshot)) => {
                 self.snapshot = Some(snapshot);
@@ -192,11 +373,20 @@ impl Sidecar {
                 self.status.set_unready(Some("the token is rejected"));
                 self.rejection = Some(reason);
                 self.routing.proxy.order(RunState::Stop);
-                self.phase = Phase::Draining;
+                self.phase = Phase::Draining(Instant::now());
             }
             Event::Signal(SIGHUP) => {
                 self.access_log.iter().for_each(|log| log.handle().reopen());
                 self.routing.names.refresh_all();
+            }
+            Event::Signal(SIGUSR2) => match requests {
+                Some(requests) => requests.requester.request(Client::default()),
+                None => tracing::error!("a sidecar in a pod cannot be upgraded; replace the pod"),
+            },
+            Event::Signal(_) if self.phase == Phase::Retired => {
+                // The streams get what is left of --drain-timeout.
+                self.routing.proxy.handle.upgrade.keep_streams(Nanos(0));
+                self.drain(Instant::now() + self.drain_timeout);
             }
             Event::Signal(_) if self.phase == Phase::Serving => {
                 tracing::info!("draining");
@@ -209,38 +399,43 @@ impl Sidecar {
         false
     }
 
-    fn serve(&mut self) {
-        let Some(snapshot) = &self.snapshot else { return };
-        match self.routing.serve(snapshot) {
-            Ok(()) => self.is_configured = true,
-            Err(reason) => tracing::error!("cannot serve the new view of the mesh: {reason}"),
-        }
+    fn serve(&mut self) -> Result<(), String> {
+        let Some(snapshot) = &self.snapshot else { return Ok(()) };
+        let outcome = self.routing.serve(snapshot);
+
+        self.is_configured |= outcome.is_ok();
         self.status.set_view(&snapshot.view, self.routing.tls.as_ref().map(|tls| tls.expiry()));
+        outcome.map_err(|reason| format!("cannot serve the new view of the mesh: {reason}"))
     }
 
-    /// Registers the instance with the result of its health check, once a result is available.
-    fn follow_health(&mut self) {
+    /// Registers the instance with the results of its health checks. Returns `false` while they are
+    /// not available.
+    fn follow_health(&mut self) -> bool {
         if !self.is_configured {
-            return;
+            return false;
         }
-        let Some(address) = self.advertised else { return self.status.set_unready(None) };
-        let Some(ready) = self.routing.proxy.served.subscribe().get().passes_health_checks() else {
-            return;
+        let Some(address) = self.advertised else {
+            self.status.set_unready(None);
+            return true;
         };
-        let ports =
-            self.routing.spec.ports.iter().map(|it| (it.service_port, it.protocol)).collect();
-        self.agent.register(Instance {
+
+        let served = self.routing.proxy.served.subscribe();
+        let Some(failing) = served.get().failing_backends() else { return false };
+        let is_listed = self.registered.is_some() || self.is_successor;
+        self.agent.register(registration::instance(
+            &self.routing.spec,
             address,
-            ports,
-            ready,
-            zone: self.routing.spec.zone.clone(),
-        });
-        self.status.set_unready(match (ready, self.registered) {
+            &failing,
+            is_listed,
+        ));
+
+        self.status.set_unready(match (failing.is_empty(), self.registered) {
             (false, _) => Some("the program fails its health check"),
             (true, Some(true)) => None,
             (true, None) if self.agent.is_restored => None,
             (true, _) => Some("the instance is not registered yet"),
         });
+        true
     }
 
     fn report_registration(&self, address: SocketAddr, is_ready: bool) {

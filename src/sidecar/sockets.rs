@@ -1,6 +1,8 @@
 //! The sockets of a sidecar. All are bound at its start, so early clients wait instead of failing.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
 
 use controlplane::mesh::{ADMIN_PORT, INBOUND_PORT, OUTBOUND_PORT, SidecarSpec};
 use driver::net::{listen_on, listen_once};
@@ -8,6 +10,7 @@ use driver::net::{listen_on, listen_once};
 use super::options::SidecarOptions;
 use crate::node::options::Listen;
 use crate::node::startup::sockets::address_of;
+use crate::node::upgrade::SharedSocket;
 
 pub(super) const DNS_PORT: u16 = 15_053;
 
@@ -33,44 +36,102 @@ pub(super) struct Sockets {
     pub(super) advertised: Option<SocketAddr>,
     /// Banner lines with the listening addresses.
     pub(super) described: Vec<String>,
+    /// Copies of the sockets, for an upgrade.
+    pub(super) shared: Vec<SharedSocket>,
+}
+
+/// Takes each socket from the previous process of an upgrade, or else binds it.
+struct Binder<'a> {
+    inherited: &'a [SharedSocket],
+    /// A copy of each socket, for the next upgrade.
+    shared: Vec<SharedSocket>,
+}
+
+impl Binder<'_> {
+    /// Different releases exchange `label`, so it must not change.
+    fn open<S: From<OwnedFd> + AsFd>(
+        &mut self,
+        label: &str,
+        bind: impl FnOnce() -> Result<S, String>,
+    ) -> Result<S, String> {
+        let copy =
+            |fd: BorrowedFd<'_>| fd.try_clone_to_owned().map_err(|it| format!("{label}: {it}"));
+        let socket = match self.inherited.iter().find(|socket| socket.label == label) {
+            Some(inherited) => copy(inherited.fd.as_fd())?.into(),
+            None => bind()?,
+        };
+
+        self.shared.push(SharedSocket { label: label.into(), fd: Arc::new(copy(socket.as_fd())?) });
+        Ok(socket)
+    }
+}
+
+fn loopback(port: u16) -> SocketAddr {
+    (Ipv4Addr::LOCALHOST, port).into()
+}
+
+fn listen(flag: &str, address: SocketAddr) -> Result<TcpListener, String> {
+    listen_on(address).map_err(|reason| format!("{flag}: {reason}"))
+}
+
+fn listen_for_dns(ip: IpAddr) -> Result<UdpSocket, String> {
+    let address = SocketAddr::new(ip, DNS_PORT);
+    UdpSocket::bind(address)
+        .map_err(|error| format!("--transparent: cannot listen on {address}: {error}"))
+}
+
+fn listen_inbound(options: &SidecarOptions, spec: &SidecarSpec) -> Result<TcpListener, String> {
+    let any = |port| SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
+    match options.inbound {
+        Some(address) => listen("--inbound", address),
+        None if spec.is_transparent => listen("--inbound", any(INBOUND_PORT)),
+        None => listen_once(any(INBOUND_PORT)).or_else(|_| listen("--inbound", any(0))),
+    }
 }
 
 impl Sockets {
-    /// Binds all sockets of the sidecar.
+    /// Binds all sockets of the sidecar that are not `inherited`.
     ///
     /// # Errors
     ///
     /// Fails if a port cannot be bound, or conflicts with a port of the application.
-    pub(super) fn open(options: &SidecarOptions, spec: &SidecarSpec) -> Result<Self, String> {
-        let loopback = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-        let listen =
-            |flag: &str, address| listen_on(address).map_err(|reason| format!("{flag}: {reason}"));
-        let (mut described, mut upstreams) = (Vec::new(), Vec::new());
-        for upstream in &spec.upstreams {
-            let socket = listen("--upstream", loopback(upstream.local_port))?;
+    pub(super) fn open(
+        options: &SidecarOptions,
+        spec: &SidecarSpec,
+        inherited: &[SharedSocket],
+    ) -> Result<Self, String> {
+        let mut binder = Binder { inherited, shared: Vec::new() };
+        let mut described = Vec::new();
+
+        let mut upstreams = Vec::new();
+        for (index, upstream) in spec.upstreams.iter().enumerate() {
+            let bind = || listen("--upstream", loopback(upstream.local_port));
+            let socket = binder.open(&format!("upstream {index}"), bind)?;
             let service = spec.service_of(upstream);
             described.push(format!("upstream {service} listening on {}", address_of(&socket)?));
             upstreams.push(socket);
         }
-        let (mut intercepted, mut dns) = (Vec::new(), Vec::new());
+
+        let mut intercepted = Vec::new();
+        let mut dns = Vec::new();
         if spec.is_transparent {
-            intercepted.push(listen("--transparent", loopback(OUTBOUND_PORT))?);
-            dns.push(UdpSocket::bind(loopback(DNS_PORT)).map_err(|error| {
-                format!("--transparent: cannot listen on {}: {error}", loopback(DNS_PORT))
-            })?);
+            intercepted.push(
+                binder.open("outbound", || listen("--transparent", loopback(OUTBOUND_PORT)))?,
+            );
+            dns.push(binder.open("dns", || listen_for_dns(Ipv4Addr::LOCALHOST.into()))?);
+
             // The machine may have no IPv6.
-            intercepted.extend(listen_once((Ipv6Addr::LOCALHOST, OUTBOUND_PORT).into()));
-            dns.extend(UdpSocket::bind((Ipv6Addr::LOCALHOST, DNS_PORT)));
+            let outbound_v6 = (Ipv6Addr::LOCALHOST, OUTBOUND_PORT).into();
+            intercepted.extend(binder.open("outbound v6", || listen_once(outbound_v6)));
+            dns.extend(binder.open("dns v6", || listen_for_dns(Ipv6Addr::LOCALHOST.into())));
+
             described.push(format!("outbound listening on {}", loopback(OUTBOUND_PORT)));
             described.push(format!("dns listening on {}", loopback(DNS_PORT)));
         }
-        let any = |port| SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
-        let inbound = match options.inbound {
-            _ if spec.ports.is_empty() && spec.token_file.is_none() => None,
-            Some(address) => Some(listen("--inbound", address)?),
-            None if spec.is_transparent => Some(listen("--inbound", any(INBOUND_PORT))?),
-            None => Some(listen_once(any(INBOUND_PORT)).or_else(|_| listen("--inbound", any(0)))?),
-        };
+
+        let has_inbound = !spec.ports.is_empty() || spec.token_file.is_some();
+        let inbound = has_inbound.then(|| binder.open("inbound", || listen_inbound(options, spec)));
+        let inbound = inbound.transpose()?;
         let bound = inbound.as_ref().map(address_of).transpose()?;
         if let Some(bound) = bound.filter(|it| spec.ports.iter().any(|port| port.port == it.port()))
             && (bound.ip().is_unspecified() || bound.ip() == Ipv4Addr::LOCALHOST)
@@ -78,13 +139,15 @@ impl Sockets {
             return Err(format!("--inbound: {bound} is a port of the program, too"));
         }
         described.extend(bound.map(|address| format!("inbound listening on {address}")));
+
         let admin = match options.admin {
             Some(Listen::Off) => None,
-            Some(Listen::At(address)) => Some(listen("--admin", address)?),
-            None => listen_once(loopback(ADMIN_PORT)).ok(),
+            Some(Listen::At(address)) => Some(binder.open("admin", || listen("--admin", address))?),
+            None => binder.open("admin", || listen_once(loopback(ADMIN_PORT))).ok(),
         };
         let admin_address = admin.as_ref().map(address_of).transpose()?;
         described.extend(admin_address.map(|it| format!("admin listening on http://{it}")));
+
         // In Kubernetes, EndpointSlices list the pod.
         let advertised =
             bound.filter(|_| spec.token_file.is_none()).map(|bound| match options.advertise {
@@ -93,8 +156,9 @@ impl Sockets {
             });
         let inbound_v6 = (spec.token_file.as_ref())
             .and_then(|_| listen_once((Ipv6Addr::UNSPECIFIED, INBOUND_PORT).into()).ok());
+
         let proxy = ProxySockets { inbound, inbound_v6, upstreams, intercepted };
-        Ok(Self { proxy, admin, dns, advertised, described })
+        Ok(Self { proxy, admin, dns, advertised, described, shared: binder.shared })
     }
 }
 

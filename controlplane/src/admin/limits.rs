@@ -72,6 +72,19 @@ pub struct BucketStatus {
     /// The ticket that releases the slot of a concurrency limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ticket: Option<String>,
+    /// Present if sidecars have buckets of their own for this limit, which the call has not reached.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub counted_by: Option<CountedBy>,
+}
+
+/// The processes that count the requests of a limit, each by itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub enum CountedBy {
+    /// The sidecars of the policy's Services.
+    Sidecars,
+    /// Those sidecars, and the nodes for the policy's routes.
+    NodesAndSidecars,
 }
 
 /// A bucket and its rejections at this node.

@@ -32,9 +32,15 @@ pub(super) async fn serve(listener: TcpListener, status: Arc<dyn SidecarStatus>,
         Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
     };
     let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
+    // `corelane upgrade` finds the process through this route, as with a node.
+    let process = (
+        [(header::CONTENT_TYPE, "application/json")],
+        serde_json::json!(crate::api::Process { pid: std::process::id() }).to_string(),
+    );
     let router = Router::new()
         .route("/healthz", get(async || "ok\n"))
         .route("/readyz", get(readiness))
+        .route("/api/v1/process", get(async move || process))
         .route("/metrics", get(async move || (kind, metrics.metrics())))
         .route("/probes/{id}", get(probes::respond).with_state(Arc::new(prober)))
         .fallback(async || {

@@ -5,7 +5,8 @@ use std::io;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use atomic_file::stored_file::{self, PreparedFile};
@@ -16,6 +17,7 @@ use raft::peer::NodeKey;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
+use tokio::task::AbortHandle;
 
 use super::{
     Credentials, Instance, POLL_TIME, Poll, Requested, SidecarSpec, SidecarStatus, Snapshot,
@@ -49,6 +51,16 @@ struct Saved {
     snapshot: Arc<Snapshot>,
 }
 
+/// The state with which the new process of an upgrade continues, even while no node responds.
+/// Different releases exchange it, so it may only gain optional fields.
+#[derive(Serialize, Deserialize)]
+pub struct AgentHandover {
+    enrolment: Enrolment,
+    snapshot: Arc<Snapshot>,
+    /// The ID under which the instance is registered.
+    instance: u64,
+}
+
 /// The handle to the thread that connects a sidecar to the control plane.
 #[derive(Debug)]
 pub struct Agent {
@@ -56,7 +68,12 @@ pub struct Agent {
     client: LightClient,
     instance: watch::Sender<Option<Instance>>,
     snapshots: watch::Receiver<Option<Arc<Snapshot>>>,
-    /// Whether the first mesh configuration and certificate were restored from the data directory.
+    /// The tasks that serve the admin port and DNS.
+    servers: Vec<AbortHandle>,
+    /// Each forwarded query holds its socket until it has a response.
+    dns_sockets: Vec<Weak<tokio::net::UdpSocket>>,
+    has_successor: Arc<AtomicBool>,
+    /// Whether the first mesh configuration and certificate came from an earlier process.
     pub is_restored: bool,
 }
 
@@ -74,6 +91,8 @@ struct Poller {
     traffic: TrafficWindow,
     /// The active taps (live request traces) that the control plane listed in its last update.
     taps: Vec<TapPoll>,
+    /// Set to make the poller leave the instance ID and the file to the new process of an upgrade.
+    has_successor: Arc<AtomicBool>,
 }
 
 impl Agent {
@@ -85,6 +104,7 @@ impl Agent {
         join: &LightJoin,
         spec: &SidecarSpec,
         data_dir: Option<&Path>,
+        inherited: Option<AgentHandover>,
         status: Arc<dyn SidecarStatus>,
         report: Box<dyn Fn(AgentEvent) + Send + Sync>,
     ) -> io::Result<Self> {
@@ -93,7 +113,10 @@ impl Agent {
                 |error| io::Error::other(format!("--data-dir {}: {error}", directory.display())),
             )?;
         }
-        let (client, (snapshots, latest)) = (LightClient::new(join), watch::channel(None));
+        let (snapshots, latest) = watch::channel(None);
+        let has_successor = Arc::<AtomicBool>::default();
+        let mut client = LightClient::new(join);
+        client.set_instance(inherited.as_ref().map(|it| it.instance));
         client.set_token_file(spec.token_file.clone());
         let mut poller = Poller {
             client: client.another(),
@@ -108,11 +131,47 @@ impl Agent {
             status,
             traffic: TrafficWindow::new(Instant::now()),
             taps: Vec::new(),
+            has_successor: has_successor.clone(),
         };
-        let is_restored = poller.restore();
+        let is_restored = match inherited {
+            Some(inherited) => {
+                poller.resume(inherited.enrolment, &inherited.snapshot);
+                true
+            }
+            None => poller.restore(),
+        };
         let (runtime, (instance, instances)) = (start_runtime("agent")?, watch::channel(None));
         runtime.spawn(poller.run(instances));
-        Ok(Self { runtime, client, instance, snapshots: latest, is_restored })
+        Ok(Self {
+            runtime,
+            client,
+            instance,
+            snapshots: latest,
+            servers: Vec::new(),
+            dns_sockets: Vec::new(),
+            has_successor,
+            is_restored,
+        })
+    }
+
+    /// The state for the new process of an upgrade; `None` before the first view has arrived.
+    pub fn handover(&self) -> Option<AgentHandover> {
+        let snapshot = self.snapshots.borrow().clone()?;
+        let enrolment = self.client.enrolment();
+        Some(AgentHandover { enrolment, snapshot, instance: self.client.instance() })
+    }
+
+    /// Leaves the registration, the data directory, the admin port and DNS to the new process of an
+    /// upgrade. The view stays current, since policies also apply to the streams that remain here.
+    pub fn retire(&mut self) {
+        self.has_successor.store(true, Ordering::Release);
+        self.instance.send_replace(None);
+        self.servers.drain(..).for_each(|server| server.abort());
+    }
+
+    /// Whether a DNS query still waits for its upstream server after [`Self::retire`].
+    pub fn has_open_queries(&self) -> bool {
+        self.servers.is_empty() && self.dns_sockets.iter().any(|socket| socket.strong_count() > 0)
     }
 
     /// Registers the instance, or changes its readiness.
@@ -150,18 +209,15 @@ impl Agent {
     /// # Errors
     /// If the socket cannot be registered.
     pub fn serve_admin(
-        &self,
+        &mut self,
         listener: TcpListener,
         status: Arc<dyn SidecarStatus>,
         prober: super::Prober,
     ) -> io::Result<()> {
         listener.set_nonblocking(true)?;
         let _context = self.runtime.enter();
-        self.runtime.spawn(admin::serve(
-            tokio::net::TcpListener::from_std(listener)?,
-            status,
-            prober,
-        ));
+        let server = admin::serve(tokio::net::TcpListener::from_std(listener)?, status, prober);
+        self.servers.push(self.runtime.spawn(server).abort_handle());
         Ok(())
     }
 
@@ -169,11 +225,14 @@ impl Agent {
     ///
     /// # Errors
     /// If the socket cannot be registered.
-    pub fn serve_dns(&self, socket: UdpSocket, namespace: &str) -> io::Result<()> {
+    pub fn serve_dns(&mut self, socket: UdpSocket, namespace: &str) -> io::Result<()> {
         socket.set_nonblocking(true)?;
         let _context = self.runtime.enter();
-        let socket = tokio::net::UdpSocket::from_std(socket)?;
-        self.runtime.spawn(dns::serve(socket, namespace.into(), self.snapshots.clone()));
+        let socket = Arc::new(tokio::net::UdpSocket::from_std(socket)?);
+        self.dns_sockets.push(Arc::downgrade(&socket));
+
+        let server = dns::serve(socket, namespace.into(), self.snapshots.clone());
+        self.servers.push(self.runtime.spawn(server).abort_handle());
         Ok(())
     }
 }
@@ -188,12 +247,16 @@ impl Poller {
             None
         });
         let Some(saved) = saved.filter(|saved| saved.token == self.token) else { return false };
-        self.client.resume(saved.enrolment);
-        // The cluster may have been restored from older files since.
-        self.view = View { version: Version::default(), ..saved.snapshot.view.clone() };
-        self.credentials = Some(saved.snapshot.credentials.clone());
-        self.has_changed = true;
+        self.resume(saved.enrolment, &saved.snapshot);
         true
+    }
+
+    fn resume(&mut self, enrolment: Enrolment, snapshot: &Snapshot) {
+        self.client.resume(enrolment);
+        // The cluster may have been restored from older files since.
+        self.view = View { version: Version::default(), ..snapshot.view.clone() };
+        self.credentials = Some(snapshot.credentials.clone());
+        self.has_changed = true;
     }
 
     async fn run(mut self, mut instances: watch::Receiver<Option<Instance>>) {
@@ -201,6 +264,10 @@ impl Poller {
         self.publish().await;
         loop {
             let instance = instances.borrow_and_update().clone();
+            if instance.is_none() && self.has_successor.swap(false, Ordering::AcqRel) {
+                self.client.set_instance(None);
+                self.file = None;
+            }
             let outcome = tokio::select! {
                 outcome = self.poll(instance) => outcome,
                 Ok(()) = instances.changed() => continue,

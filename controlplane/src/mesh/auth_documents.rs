@@ -65,16 +65,24 @@ pub fn stand_in_name(kind: &str, name: &str) -> String {
     format!("{}.{start}.{digest:08x}", kind.to_ascii_lowercase())
 }
 
-/// Extracts the actual policy from the annotation of a deny-all AccessPolicy that stands in for it
-/// on older sidecars, if there is one.
+/// Builds a document that older sidecars read as `reduced`, and newer ones as `whole`.
+pub(super) fn with_fallback(whole: &ViewDocument, mut reduced: Value) -> ViewDocument {
+    reduced["metadata"]["annotations"] = json!({WRAPPED: json!(whole).to_string()});
+    ViewDocument { text: reduced.to_string().into(), ..whole.clone() }
+}
+
+/// Extracts the actual document from the annotation of one that stands in for it on older sidecars,
+/// if there is one.
 pub(super) fn unwrap(document: &ViewDocument) -> Option<ViewDocument> {
-    if document.key.kind != "AccessPolicy" || !document.text.contains(WRAPPED) {
+    if !document.text.contains(WRAPPED) {
         return None;
     }
     let mut json: Value = serde_json::from_str(&document.text).ok()?;
     let text = json.pointer_mut("/metadata/annotations")?.get_mut(WRAPPED)?.take();
     let inner: ViewDocument = serde_json::from_str(text.as_str()?).ok()?;
-    (inner.key.namespace == document.key.namespace).then_some(inner)
+    let is_stand_in =
+        document.key.kind == "AccessPolicy" && inner.key.namespace == document.key.namespace;
+    (is_stand_in || inner.key == document.key).then_some(inner)
 }
 
 fn wrap(policy: &ViewDocument, spec: &Value) -> ViewDocument {

@@ -1,5 +1,6 @@
 //! The DNS server of a transparent sidecar. It answers for Services, and forwards other queries.
 
+use std::collections::{HashMap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,60 +10,92 @@ use hickory_resolver::proto::op::{Message, MessageType, OpCode, ResponseCode};
 use hickory_resolver::proto::rr::{RData, Record, RecordType};
 use net::dns::ResolvConf;
 use tokio::net::UdpSocket;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
 
 use super::{Snapshot, View};
 
 const TTL_SECONDS: u32 = 30;
 const MAX_MESSAGE_BYTES: usize = 4_096;
-/// Maximum number of DNS queries in flight to upstream servers. Further queries get SERVFAIL.
+/// Maximum number of DNS queries in flight to one upstream server. A further one replaces the oldest,
+/// so that a zone without responses cannot block the others.
 const MAX_FORWARDED: usize = 256;
-/// Timeout for one upstream DNS server. Shorter than the clients' timeout, so that they continue
-/// with their search list.
-const FORWARD_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// The longest timeout that resolv.conf(5) allows, so that the client gives up first.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time after which the next server is asked, too, if the client's choice is unknown.
+const NEXT_SERVER_DELAY: Duration = Duration::from_millis(1_500);
+const FIRST_VIEW_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// The loopback network of [`chosen_server_mark`].
+const MARK_NETWORK: [u8; 3] = [127, 240, 53];
 
 /// The servers in `/etc/resolv.conf`.
 pub fn name_servers() -> Vec<SocketAddr> {
     ResolvConf::read().servers
 }
 
+/// The source address that interception gives the queries for entry `index` of [`name_servers`]. A
+/// redirect hides the destination of a datagram, so this tells the sidecar which server to ask.
+pub fn chosen_server_mark(index: u8) -> Ipv4Addr {
+    let [a, b, c] = MARK_NETWORK;
+    Ipv4Addr::new(a, b, c, index)
+}
+
+/// The inverse of [`chosen_server_mark`].
+fn chosen_server(client: SocketAddr) -> Option<u8> {
+    let IpAddr::V4(ip) = client.ip() else { return None };
+    let [network @ .., index] = ip.octets();
+    (network == MARK_NETWORK).then_some(index)
+}
+
 pub(super) async fn serve(
-    socket: UdpSocket,
+    socket: Arc<UdpSocket>,
     namespace: String,
     mut snapshots: watch::Receiver<Option<Arc<Snapshot>>>,
 ) {
-    let (socket, slots) = (Arc::new(socket), Arc::new(Semaphore::new(MAX_FORWARDED)));
+    // A server that is down must not take the slots of the others.
+    let mut forwarded = HashMap::<Option<u8>, VecDeque<AbortHandle>>::new();
     let mut buffer = vec![0; MAX_MESSAGE_BYTES];
     // Wait for the first view, so that a program that starts with the sidecar gets no false
     // NXDOMAIN.
-    let _ = timeout(FORWARD_TIMEOUT, snapshots.wait_for(Option::is_some)).await;
+    let _ = timeout(FIRST_VIEW_TIMEOUT, snapshots.wait_for(Option::is_some)).await;
+
     loop {
         let Ok((len, client)) = socket.recv_from(&mut buffer).await else { continue };
         let query = Message::from_vec(&buffer[..len]).ok();
         let Some(query) = query.filter(|it| it.metadata.message_type == MessageType::Query) else {
             continue;
         };
+
         let snapshot = snapshots.borrow().clone();
-        let own = snapshot.and_then(|snapshot| answer(&query, &snapshot.view, &namespace));
-        match (own, slots.clone().try_acquire_owned()) {
-            (Some(response), _) => reply(&socket, client, &response).await,
-            (None, Err(_)) => {
-                reply(&socket, client, &response(&query, ResponseCode::ServFail)).await
-            }
-            (None, Ok(slot)) => {
-                let (socket, bytes) = (socket.clone(), buffer[..len].to_vec());
-                tokio::spawn(async move {
-                    match forward(&bytes).await {
-                        Some(response) => drop(socket.send_to(&response, client).await),
-                        None => {
-                            reply(&socket, client, &response(&query, ResponseCode::ServFail)).await
-                        }
-                    }
-                    drop(slot);
-                });
-            }
+        if let Some(response) = snapshot.and_then(|it| answer(&query, &it.view, &namespace)) {
+            reply(&socket, client, &response).await;
+            continue;
         }
+
+        let mut servers = name_servers();
+        let chosen = chosen_server(client).filter(|it| usize::from(*it) < servers.len());
+        if let Some(index) = chosen {
+            servers = vec![servers[usize::from(index)]];
+        }
+
+        let open = forwarded.entry(chosen).or_default();
+        open.retain(|task| !task.is_finished());
+        if open.len() >= MAX_FORWARDED
+            && let Some(oldest) = open.pop_front()
+        {
+            oldest.abort();
+        }
+
+        let socket = socket.clone();
+        let bytes = buffer[..len].into();
+        let task = tokio::spawn(async move {
+            match timeout(FORWARD_TIMEOUT, forward(bytes, servers)).await {
+                Ok(Some(response)) => drop(socket.send_to(&response, client).await),
+                _ => reply(&socket, client, &response(&query, ResponseCode::ServFail)).await,
+            }
+        });
+        open.push_back(task.abort_handle());
     }
 }
 
@@ -106,29 +139,45 @@ async fn reply(socket: &UdpSocket, client: SocketAddr, response: &Message) {
     }
 }
 
-/// Forwards a DNS query upstream unchanged. The client retries it over TCP itself if the response
-/// is truncated.
-async fn forward(query: &[u8]) -> Option<Vec<u8>> {
-    let ask = async |server: SocketAddr| {
-        let any: IpAddr = if server.is_ipv4() {
-            Ipv4Addr::UNSPECIFIED.into()
-        } else {
-            Ipv6Addr::UNSPECIFIED.into()
-        };
-        let socket = UdpSocket::bind((any, 0)).await?;
-        socket.connect(server).await?;
-        socket.send(query).await?;
-        let mut response = vec![0; MAX_MESSAGE_BYTES];
-        let len = socket.recv(&mut response).await?;
-        response.truncate(len);
-        std::io::Result::Ok(response)
-    };
-    for server in name_servers() {
-        if let Ok(Ok(response)) = timeout(FORWARD_TIMEOUT, ask(server)).await {
-            return Some(response);
+/// Forwards a DNS query unchanged, to one server after another until one resolves it. The client
+/// retries it over TCP itself if the response is truncated.
+async fn forward(query: Arc<[u8]>, servers: Vec<SocketAddr>) -> Option<Vec<u8>> {
+    let mut servers = servers.into_iter();
+    let mut pending = JoinSet::new();
+    let mut failure = None;
+
+    loop {
+        if let Some(server) = servers.next() {
+            pending.spawn(ask(server, query.clone()));
+        }
+
+        match timeout(NEXT_SERVER_DELAY, pending.join_next()).await {
+            Ok(Some(Ok(Ok(response)))) if is_server_failure(&response) => failure = Some(response),
+            Ok(Some(Ok(Ok(response)))) => return Some(response),
+            Ok(None) => return failure,
+            Ok(Some(_)) | Err(_) => {}
         }
     }
-    None
+}
+
+async fn ask(server: SocketAddr, query: Arc<[u8]>) -> std::io::Result<Vec<u8>> {
+    let any: IpAddr =
+        if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).await?;
+    socket.connect(server).await?;
+    socket.send(&query).await?;
+
+    let mut response = vec![0; MAX_MESSAGE_BYTES];
+    let len = socket.recv(&mut response).await?;
+    response.truncate(len);
+    Ok(response)
+}
+
+/// Whether a response has a code after which resolvers ask their next server.
+fn is_server_failure(response: &[u8]) -> bool {
+    const CODES: [ResponseCode; 3] =
+        [ResponseCode::ServFail, ResponseCode::NotImp, ResponseCode::Refused];
+    response.get(3).is_some_and(|flags| CODES.iter().any(|code| code.low() == flags & 0x0f))
 }
 
 #[cfg(test)]

@@ -10,9 +10,12 @@ use documents::light_member::MemberName;
 use documents::resources::model::Id;
 use documents::resources::{DocumentSet, Documents, Key};
 use net::light::RoleToken;
+use routing::config::{ProxySettings, SidecarSettings};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::auth_documents::with_fallback;
+use super::plan::read_model;
 use super::{AppProtocol, ViewDocument, for_sidecars};
 
 const ROUTE_KINDS: [&str; 3] = ["HTTPRoute", "GRPCRoute", "TCPRoute"];
@@ -76,23 +79,47 @@ pub(crate) struct DocumentIndex {
     pub(crate) remotes: BTreeMap<String, RemoteSpec>,
     /// AccessPolicies without `targetRefs`.
     namespace_policies: Vec<ViewDocument>,
-    head_limit: Option<ViewDocument>,
+    settings: Option<ViewDocument>,
     /// The HTTPFilter documents. Each is sent to the calling sidecars whose routes refer to it.
     filters: BTreeMap<Key, ViewDocument>,
 }
 
-/// Builds the ProxySettings document for sidecars. It has only `maxHeadSize`, the one setting that
-/// applies to them.
-pub fn head_limit_document(size: &Value) -> ViewDocument {
-    let (kind, name) = ("ProxySettings", "default");
-    let document = json!({
+/// Builds the ProxySettings document for sidecars, with the only settings that apply to them.
+pub fn settings_document(settings: &ProxySettings) -> ViewDocument {
+    let key =
+        Key { kind: "ProxySettings".into(), namespace: "default".into(), name: "default".into() };
+    let reduced = json!({
         "apiVersion": "corelane.dev/v1",
-        "kind": kind,
-        "metadata": {"name": name, "namespace": name},
-        "spec": {"maxHeadSize": size},
+        "kind": key.kind,
+        "metadata": {"name": key.name, "namespace": key.namespace},
+        "spec": {"maxHeadSize": settings.max_head_bytes},
     });
-    let key = Key { kind: kind.into(), namespace: name.into(), name: name.into() };
-    ViewDocument { created: 0, key, text: document.to_string().into() }
+    if settings.sidecars == SidecarSettings::default() {
+        return ViewDocument { created: 0, key, text: reduced.to_string().into() };
+    }
+
+    let mut whole = reduced.clone();
+    whole["spec"]["sidecars"] = sidecar_fields(settings.sidecars);
+    with_fallback(&ViewDocument { created: 0, key, text: whole.to_string().into() }, reduced)
+}
+
+fn sidecar_fields(mut settings: SidecarSettings) -> Value {
+    let mut fields = json!({});
+    let numbers =
+        [("maxConcurrentStreams", settings.max_streams), ("maxHeaders", settings.max_headers)];
+    for (name, number) in numbers {
+        let Some(number) = number else { continue };
+        fields[name] = number.into();
+    }
+
+    for (name, timeout) in settings.timeouts() {
+        let Some(timeout) = timeout else { continue };
+        // Each part of a duration has at most five digits.
+        let millis = timeout.0 / 1_000_000;
+        let hours = (millis / 3_600_000).min(99_999);
+        fields[name] = format!("{hours}h{}s{}ms", millis / 1_000 % 3_600, millis % 1_000).into();
+    }
+    fields
 }
 
 impl DocumentIndex {
@@ -136,7 +163,7 @@ impl DocumentIndex {
         let own = self.services.get(name).into_iter().flat_map(|service| &service.policies);
         let shared = self.namespace_policies.iter();
         let shared = shared.filter(|it| it.key.namespace == name.namespace());
-        shared.chain(own).chain(&self.head_limit).cloned().collect()
+        shared.chain(own).chain(&self.settings).cloned().collect()
     }
 
     fn service(&mut self, name: MemberName) -> &mut ServiceDocuments {
@@ -162,7 +189,10 @@ impl DocumentIndex {
                     .extend(RemoteSpec::deserialize(spec).map(|it| (name.clone(), it)));
             }
             "ProxySettings" => {
-                return self.head_limit = spec.get("maxHeadSize").map(head_limit_document);
+                let applies = spec.get("maxHeadSize").or(spec.get("sidecars")).is_some();
+                let settings = read_model([document].into_iter()).model.proxy_settings;
+                return self.settings =
+                    settings.as_ref().filter(|_| applies).map(settings_document);
             }
             "ServiceExport" => {
                 return named(Some(name))
@@ -207,7 +237,7 @@ impl DocumentIndex {
                 let min = preference["minInstances"].as_u64().unwrap_or(1);
                 service.min_zone_instances = Some(min as usize);
             }
-            Arc::make_mut(&mut service.for_callers).push(without_zone_preference(document, json));
+            Arc::make_mut(&mut service.for_callers).push(for_callers(document, json));
             Arc::make_mut(&mut service.for_callers).extend_from_slice(&extensions);
             let mirrors = filters().map(|it| &it["requestMirror"]["backendRef"]);
             let backends = backends().chain(mirrors);
@@ -216,18 +246,31 @@ impl DocumentIndex {
     }
 }
 
-/// Removes the other clusters from a policy's limits. A sidecar does not know them, and has a node
-/// decide those limits.
+/// Removes the other clusters and the descriptors from a policy's limits. Only nodes use them.
 fn without_sharing(policy: &ViewDocument, json: &Value) -> ViewDocument {
-    if items(&json["spec"]["limits"]).all(|limit| limit.get("sharedWith").is_none()) {
+    const FIELDS: [&str; 3] = ["sharedWith", "giveUpAfter", "descriptor"];
+    if items(&json["spec"]["limits"]).all(|limit| FIELDS.iter().all(|it| limit.get(it).is_none())) {
         return policy.clone();
     }
     let mut json = json.clone();
     let limits = json["spec"]["limits"].as_array_mut().into_iter().flatten();
     for limit in limits.filter_map(Value::as_object_mut) {
-        limit.retain(|field, _| field != "sharedWith" && field != "giveUpAfter");
+        limit.retain(|field, _| !FIELDS.contains(&field.as_str()));
     }
     ViewDocument { text: json.to_string().into(), ..policy.clone() }
+}
+
+/// Prepares a document for the callers of its Service, and for the Service's own sidecars.
+fn for_callers(document: &ViewDocument, json: &Value) -> ViewDocument {
+    let document = without_zone_preference(document, json);
+    if json.pointer("/spec/healthCheck/port").is_none() {
+        return document;
+    }
+
+    // An older sidecar would send the check to the other ports, too, so it keeps its default check.
+    let mut reduced: Value = serde_json::from_str(&document.text).unwrap_or_default();
+    reduced["spec"].as_object_mut().map(|spec| spec.remove("healthCheck"));
+    with_fallback(&document, reduced)
 }
 
 /// Removes `preferZone` from a TrafficPolicy. Sidecars get it with the instances, and those of older

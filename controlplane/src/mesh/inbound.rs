@@ -4,7 +4,7 @@
 use std::net::Ipv4Addr;
 
 use base::time::Nanos;
-use documents::resources::model::{LOCAL_WORKLOAD, Model, ServiceRef};
+use documents::resources::model::{LOCAL_WORKLOAD, Model, ServiceRef, TrafficPolicy};
 use routing::config::access::Access;
 use routing::config::input::{Backend, HealthCheck, Rule};
 
@@ -47,17 +47,15 @@ impl Plan {
             LocalPort { protocol: protocol_of(documented(local.service_port), declared), ..*local }
         };
         let ports: Vec<_> = spec.ports.iter().map(agreed).collect();
-        let has_http = ports.iter().any(|port| port.protocol != AppProtocol::Tcp);
-        for LocalPort { service_port, port, protocol } in ports {
+        for local in &ports {
+            let LocalPort { service_port, port, protocol } = *local;
             let is_tcp = protocol == AppProtocol::Tcp;
             let named = documented(service_port);
             let applies = |targets: &[ServiceRef]| {
                 let name = named.map_or("", |port| &port.name);
                 targets.iter().any(|it| it.id() == own && it.selects(service_port, name))
             };
-            // An HTTP check is not meant for a database port beside the HTTP port.
-            let check =
-                policy.and_then(|it| it.health_check.clone()).filter(|_| !(is_tcp && has_http));
+            let check = policy.and_then(|policy| check_of(local, &ports, policy));
             let backend = self.add_backend(Backend {
                 name: format!("{INBOUND}:{service_port}"),
                 is_http2: protocol == AppProtocol::Grpc,
@@ -93,6 +91,24 @@ impl Plan {
             self.add_route(INBOUND.into(), listener, vec![rule]);
         }
     }
+}
+
+/// The policy's health check, if it belongs to `port`. Unless it names a port, it belongs to those of
+/// the program's `ports` whose protocol fits it best.
+fn check_of(port: &LocalPort, ports: &[LocalPort], policy: &TrafficPolicy) -> Option<HealthCheck> {
+    let check = policy.health_check.as_ref()?;
+    let fit = |port: &LocalPort| match port.protocol {
+        AppProtocol::Tcp => 0,
+        _ if check.target.is_none() => 1,
+        AppProtocol::Http => 1 + u8::from(!check.is_grpc),
+        AppProtocol::Grpc => 1 + u8::from(check.is_grpc),
+    };
+
+    let belongs = match &policy.checked_port {
+        Some(named) => named.value == u32::from(port.service_port),
+        None => ports.iter().all(|other| fit(other) <= fit(port)),
+    };
+    belongs.then(|| check.clone())
 }
 
 /// Turns the `workloads` of a policy into SPIFFE IDs of the local trust domain.

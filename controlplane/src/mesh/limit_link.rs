@@ -51,6 +51,14 @@ impl LimitLink {
         Ok(response)
     }
 
+    /// Like [`Self::decide`], but never repeats the call, which a silent node may have applied.
+    ///
+    /// # Errors
+    /// See [`LightError`].
+    pub fn decide_once(&mut self, batch: &[LimitCall]) -> Result<Vec<Vec<u8>>, LightError> {
+        self.runtime.block_on(self.client.call_json(calls::LIMITS, &batch, TIMEOUT))
+    }
+
     fn start_search(&mut self) {
         let is_recent = |(address, time): &(String, Instant)| {
             time.elapsed() < SEARCH_INTERVAL && *address == self.client.address()

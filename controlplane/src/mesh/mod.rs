@@ -27,12 +27,12 @@ mod traffic;
 mod view;
 
 pub use admin::SidecarStatus;
-pub use agent::{Agent, AgentEvent};
+pub use agent::{Agent, AgentEvent, AgentHandover};
 pub use auth_documents::{for_sidecars, stand_in_name};
 pub use backends::{MeshBackend, is_zone};
 pub use credentials::{Credentials, Signed, Snapshot, renewal_time};
-pub use dns::name_servers;
-pub use documents::head_limit_document;
+pub use dns::{chosen_server_mark, name_servers};
+pub use documents::settings_document;
 pub(crate) use documents::{DocumentIndex, RemoteSpec, service_document};
 pub use inbound::INBOUND;
 pub use limit_link::{LimitCall, LimitLink};

@@ -15,6 +15,7 @@ use documents::compile::{
 use documents::light_member::MemberName;
 use documents::resources::model::{BackendRef, Id, Model, Service, ServiceRef, TrafficPolicy};
 use documents::resources::{Documents, ReadOnce};
+use routing::config::ProxySettings;
 use routing::config::filters::Fault;
 use routing::config::input::{Backend, ConfigInput, Listener, Protocol, Route, Rule};
 
@@ -60,8 +61,8 @@ pub struct Plan {
     /// The purpose ([`PortKey`]) of each listener in `input`, with its port number there. These
     /// numbers are only IDs: no socket is bound to them.
     pub ports: Vec<(PortKey, u16)>,
-    /// `maxHeadSize` of the ProxySettings, if there are any.
-    pub max_head_bytes: Option<u32>,
+    /// The cluster's ProxySettings, as far as they concern sidecars.
+    pub settings: ProxySettings,
     /// The Secrets, JWT issuers and forward authentication services that the AuthPolicies use.
     pub auth: AuthSources,
 }
@@ -116,8 +117,8 @@ impl Plan {
         if let Some(error) = errors.first() {
             return Err(format!("{error}; upgrade this sidecar"));
         }
-        let max_head_bytes = model.proxy_settings.map(|settings| settings.max_head_bytes);
-        let mut plan = Self { max_head_bytes, ..Self::default() };
+        let settings = model.proxy_settings.unwrap_or_default();
+        let mut plan = Self { settings, ..Self::default() };
         match &view.pod {
             Some(pod) => plan.add_pod_ports(spec, pod, &view.common.trust_domain, &model),
             None => plan.add_inbound(spec, view, &model),

@@ -120,6 +120,13 @@ impl ConnectionTerms {
 }
 
 impl StreamLimits {
+    /// These limits for another number of streams, with a connection window that holds all of them.
+    #[must_use]
+    pub fn with_streams(self, streams: u32) -> Self {
+        let needed = u32::try_from(self.bytes_ahead(streams)).unwrap_or(u32::MAX);
+        Self { streams, connection_window: self.connection_window.max(needed), ..self }
+    }
+
     /// The limit with which a QUIC client can always open [`Self::streams`]. The library announces
     /// closed streams only once they are more than an eighth of the limit.
     #[must_use]

@@ -103,6 +103,10 @@ pub struct ActiveConfig {
     trusted: Arc<TrustedProxies>,
     pub(super) acme: Option<Arc<super::AcmeResponses>>,
     pub(super) settings: ProxySettings,
+    pub(super) profiles: super::profile::Profiles,
+    /// Set in a sidecar that is shutting down.
+    pub(super) departure: Option<Arc<super::Departure>>,
+    pub(super) descriptors: super::rls::DescriptorTree,
     pub(super) endpoints: Vec<Endpoint>,
     /// Version of the endpoint list, which can change without a configuration change.
     list: u32,
@@ -313,7 +317,14 @@ impl ActiveConfig {
     }
 
     fn find_moved(&self, target: &Target) -> Option<&Endpoint> {
-        let is_it = |one: &&Endpoint| one.slot == target.slot && one.address == target.address;
+        // A request with a private connection has replaced a placeholder by its original destination.
+        let is_replaced = |one: &Endpoint| {
+            target.reuse != routing::config::ConnectionReuse::Shared
+                && Target { address: one.address, ..*target }.is_placeholder()
+        };
+        let is_it = |one: &&Endpoint| {
+            one.slot == target.slot && (one.address == target.address || is_replaced(one))
+        };
         let place = *self.places.get(target.slot as usize)?;
         self.endpoints.get(place as usize).filter(is_it)
     }

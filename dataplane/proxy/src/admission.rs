@@ -72,8 +72,9 @@ impl HttpProxy {
             peer.original_destination.get_or_init(|| Box::new(origin.server));
         }
 
+        let idle_timeout = self.profiles.of(&peer).idle_timeout;
         let mut client = Box::new(ClientConn::new(key, peer));
-        client.become_idle(&mut self.io, self.now.mono, self.settings.idle_timeout);
+        client.become_idle(&mut self.io, self.now.mono, idle_timeout);
         self.h1.clients.put(client);
         self.stats.connections.set(self.stats.connections.get() + 1);
         true

@@ -10,7 +10,7 @@ use super::exchange::{Downstream, Exchange, ExchangeId};
 use super::h2::{MAX_READ_AHEAD_STREAMS, MAX_STREAM_BACKLOG};
 use super::input::BodyData;
 use super::state::{Io, Scratch};
-use super::{HttpProxy, credit_of, h1, h2, h3};
+use super::{HttpProxy, h1, h2, h3};
 
 /// Body bytes that are buffered because the receiver has not consumed them yet.
 #[derive(Clone, Copy, Debug, Default)]
@@ -54,12 +54,12 @@ impl Backlog {
     ) -> Self {
         let (bytes, limit) = match to {
             Downstream::Http1(key) => {
-                (h1.clients.peek(key).map_or(0, |it| it.out.pending()), credit_of(io.pending))
+                (h1.clients.peek(key).map_or(0, |it| it.out.pending()), io.credit())
             }
             Downstream::Stream(key, stream) if key.is_socketless() => {
                 (h3.backlog(key, stream), MAX_STREAM_BACKLOG)
             }
-            Downstream::Stream(key, stream) => (h2.backlog(key, stream), MAX_STREAM_BACKLOG),
+            Downstream::Stream(key, stream) => (h2.backlog(key, stream), io.stream_credit()),
             _ => (0, 0),
         };
         Self { bytes, is_full: bytes > limit }

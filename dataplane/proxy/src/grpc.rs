@@ -20,7 +20,7 @@ impl GrpcStatus {
     const UNKNOWN: Self = Self(2);
     const DEADLINE_EXCEEDED: Self = Self(4);
     pub(super) const NOT_FOUND: Self = Self(5);
-    const PERMISSION_DENIED: Self = Self(7);
+    pub(super) const PERMISSION_DENIED: Self = Self(7);
     pub(super) const RESOURCE_EXHAUSTED: Self = Self(8);
     const UNIMPLEMENTED: Self = Self(12);
     const INTERNAL: Self = Self(13);

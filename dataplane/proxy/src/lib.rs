@@ -28,6 +28,7 @@ mod context;
 mod date;
 mod dead_peers;
 mod decoded_path;
+mod departure;
 mod downstream;
 pub mod enqueue;
 mod error;
@@ -54,6 +55,7 @@ mod peer;
 mod phases;
 mod policy;
 mod preserved_path;
+mod profile;
 mod protocol;
 mod relay_end;
 mod request;
@@ -62,6 +64,7 @@ mod reroute;
 mod responder;
 mod response;
 mod resuming;
+mod revocation;
 mod rls;
 mod rule_phases;
 pub mod script_policy;
@@ -100,6 +103,7 @@ pub use cache::{
     ShardCache,
 };
 pub use context::{Context, ShardLinks};
+pub use departure::Departure;
 pub use error::{ErrorCounts, ProxyError};
 pub use explain::{ExplainError, ExplainedRequest, Explanation};
 pub use grpc::GRPC_CODES;
@@ -109,6 +113,7 @@ pub use observe::access_writer::{LogHandle, LogSender, LogSink, Writer, access_l
 pub use observe::request_counts::{BOUNDS_MS, CLASSES, RequestMetrics};
 pub use observe::traces::TraceSetup;
 pub use policy::session::SessionKey;
+pub use profile::sidecar_settings;
 pub use spool::{BodyStorage, BodyStorageSettings};
 pub use tcp::{Setup as TcpSetup, TcpProxy};
 pub use tunnels::{TunnelListener, TunnelPeer, Tunnels, pod_server_name};
@@ -123,6 +128,7 @@ use observe::request_id::Random;
 use observe::traces::Traces;
 use policy::limits::PendingLimitChecks;
 use policy::pending_requests::PendingRequests;
+use profile::Profiles;
 use state::{Backends, Io, Observers, Scratch};
 
 /// Maximum bytes buffered between the two sides of an exchange. Above it, the sender is paused
@@ -184,6 +190,8 @@ pub struct HttpProxy {
     scratch: Scratch,
     served: Subscriber<ActiveConfig>,
     settings: ProxySettings,
+    profiles: Profiles,
+    /// The head limits of clients that are no members of a mesh.
     limits: HeadLimits,
     terms: &'static ConnectionTerms,
     /// Whether the active configuration (`served`) has changed since the last event loop iteration.
@@ -196,13 +204,6 @@ pub struct HttpProxy {
     draining: bool,
     /// This shard's ID, set in the first event loop iteration.
     shard: ShardId,
-}
-
-/// The maximum bytes that one request may buffer between client and backend, given `pending` unsent
-/// bytes across all of the shard's connections.
-#[inline]
-fn credit_of(pending: usize) -> usize {
-    if pending > MAX_IN_FLIGHT_BYTES { SMALL_SEND_CREDIT_BYTES } else { SEND_CREDIT_BYTES }
 }
 
 impl HttpProxy {
@@ -242,6 +243,7 @@ impl HttpProxy {
             scratch: Scratch::new(&limits),
             served: setup.served.subscribe(),
             settings: ProxySettings::default(),
+            profiles: Profiles::new(&ProxySettings::default(), false),
             limits,
             terms: &ConnectionTerms::GATEWAY,
             is_config_new: true,
@@ -262,8 +264,9 @@ impl HttpProxy {
             self.is_config_new = true;
             self.backends.turns.clear();
             self.settings = self.served.get().settings;
-            self.limits = HeadLimits::of(self.settings.max_head_bytes as usize);
-            self.limits.is_lenient = self.served.get().is_sidecar();
+            self.profiles = self.served.get().profiles;
+            self.limits = self.profiles.strangers.head;
+            self.io.read_ahead = self.profiles.read_ahead;
             limiter.set_policies(self.served.get().policies.clone());
         }
         self.is_config_new
@@ -306,6 +309,7 @@ impl HttpProxy {
             self.filters.config_changed();
             self.cache.config_changed();
             self.shard = cx.shard;
+            self.end_denied_streams(cx);
         }
         self.close_removed_backends(cx);
         self.conclude_checks(cx);
@@ -352,6 +356,7 @@ impl HttpProxy {
         self.auth.submit_verifications(cx.driver, &mut self.exchanges, self.now.mono);
         self.tasks.iter_mut().for_each(enqueue::TaskPort::flush);
         self.begin_checks(cx);
+        self.drain_inbound_clients(cx);
         self.flush(cx);
         self.filters.maintain(cx.driver, &self.stats, self.now.mono);
         self.stats.lost_lines.add(self.observers.log.send_batch(self.now.mono));
@@ -399,7 +404,7 @@ impl HttpProxy {
 
     #[inline]
     fn credit(&self) -> usize {
-        credit_of(self.io.pending)
+        self.io.credit()
     }
 
     /// Whether the proxy has work that can proceed without an I/O event.
@@ -443,6 +448,7 @@ impl HttpProxy {
         .map(Nanos)
         .chain(self.pending_requests.next_poll())
         .chain(self.filters.next_sweep)
+        .chain(self.served.get().departure.as_ref().map(|it| it.next_sweep()))
         .chain(self.cache.next_poll())
         .chain(self.observers.log.due())
         .chain(self.observers.traces.spans.due())

@@ -15,14 +15,19 @@ use routing::config::{BackendId, RuleId};
 use routing::route::RouteMatch;
 
 use super::active_config::ActiveConfig;
+use super::backend::connect::RetryReason;
+use super::departure::Departure;
 use super::error::ProxyError;
 use super::exchange::Exchange;
 use super::peer::Peer;
-use super::tunnels::{TunnelListener, Tunnels};
+use super::tunnels::{TunnelListener, Tunnels, is_pod_server_name};
 
 /// Response header with which a sidecar reports that its application is unreachable, so that the
 /// calling sidecar may retry on another instance (RFC 9209).
 const UNREACHED: (&[u8], &[u8]) = (b"Proxy-Status", b"corelane-sidecar; error=connection_refused");
+/// A further value of that header, if the application may have processed the request. The caller then
+/// uses up its retry. Callers of release 0.4.0 know only the first value.
+const LOST: &[u8] = b"corelane-sidecar; error=connection_terminated";
 /// Maximum attempts of a request when the applications behind the destination sidecars refuse the
 /// connection.
 const MAX_UNREACHED_ATTEMPTS: u8 = 3;
@@ -93,6 +98,21 @@ pub struct MeshInputs {
     /// Endpoint groups by backend name. A group that is not a standby (`is_reserve`) replaces the
     /// backend's other endpoints.
     pub endpoints: HashMap<String, Vec<EndpointGroup>>,
+    /// Makes a sidecar drain its inbound connections, while it serves outbound ones as before.
+    pub departure: Option<Arc<Departure>>,
+}
+
+impl MeshInputs {
+    pub(super) fn is_sidecar(&self) -> bool {
+        self.roles.values().any(|role| {
+            matches!(
+                role,
+                ListenerRole::Sidecar(_)
+                    | ListenerRole::OriginalDestination
+                    | ListenerRole::Tunnel(_)
+            )
+        })
+    }
 }
 
 impl ActiveConfig {
@@ -112,14 +132,35 @@ impl ActiveConfig {
         self.roles.iter().any(|role| matches!(role, Some(ListenerRole::Sidecar(_))))
     }
 
-    /// Whether all endpoints with a health check pass it; `None` until each has been checked.
-    pub fn passes_health_checks(&self) -> Option<bool> {
+    /// Whether the clients of a listener are a sidecar's own program, or prove an identity to it.
+    pub(super) fn has_members(&self, listener: u16, uses_tls: bool) -> bool {
+        match self.role(listener) {
+            Some(ListenerRole::Sidecar(Direction::Outbound) | ListenerRole::Tunnel(_)) => true,
+            Some(ListenerRole::Sidecar(Direction::Inbound) | ListenerRole::OriginalDestination) => {
+                uses_tls
+            }
+            Some(ListenerRole::TlsPassthrough | ListenerRole::Dispatcher(_)) | None => false,
+        }
+    }
+
+    /// The names of the backends with an endpoint that fails its health check; `None` until each
+    /// has been checked.
+    pub fn failing_backends(&self) -> Option<Vec<&str>> {
         let backends = (0..self.config.backends()).map(BackendId);
-        let checked = backends.filter(|id| self.config.backend(*id).health_check().is_some());
-        checked.flat_map(|id| self.members(id)).try_fold(true, |passes, place| {
-            let health = &self.endpoints[place as usize].shared.health;
-            (!health.is_unchecked()).then(|| passes && !health.is_down())
-        })
+        let mut failing = Vec::new();
+
+        for id in backends.filter(|id| self.config.backend(*id).health_check().is_some()) {
+            for place in self.members(id) {
+                let health = &self.endpoints[place as usize].shared.health;
+                if health.is_unchecked() {
+                    return None;
+                }
+                if health.is_down() {
+                    failing.push(self.config.backend(id).name());
+                }
+            }
+        }
+        Some(failing)
     }
 
     /// Whether a sidecar forwards a request's path without normalizing it. `false` if a routing or
@@ -175,24 +216,51 @@ impl Exchange {
     /// on to its own caller.
     #[inline]
     pub(super) fn take_unreached(&mut self, fields: &mut Fields, bytes: &[u8]) -> bool {
-        self.attempt.is_unreached = self.may_call_sidecar()
-            && fields.named(bytes, UNREACHED.0).any(|value| value.of(bytes) == UNREACHED.1)
-            && fields.omit(bytes, UNREACHED.0) > 0
+        self.attempt.unreached = None;
+        let has_value =
+            |wanted: &[u8]| fields.named(bytes, UNREACHED.0).any(|it| it.of(bytes) == wanted);
+        if !self.may_call_sidecar() || !has_value(UNREACHED.1) {
+            return false;
+        }
+
+        let reason = match has_value(LOST) {
+            true => RetryReason::ConnectionLost { was_reused: true },
+            false => RetryReason::Refused,
+        };
+        let may_retry = fields.omit(bytes, UNREACHED.0) > 0
             && self.attempt.count < MAX_UNREACHED_ATTEMPTS
             && self.attempt.replay.is_kept()
             && !self.attempt.is_final;
-        self.attempt.is_unreached
+
+        self.attempt.unreached = may_retry.then_some(reason);
+        may_retry
+    }
+
+    /// Whether the calling sidecar or gateway repeats this request after a lost connection, so that
+    /// this sidecar must not. A caller that has dialled the address of a pod may only relay bytes.
+    pub(super) fn is_repeated_by_caller(&self) -> bool {
+        self.peer.direction == Some(Direction::Inbound)
+            && self.peer.server_name().is_some_and(|name| !is_pod_server_name(name))
     }
 
     /// Adds the `Proxy-Status` retry hint to a sidecar's error response, if the local application
     /// refused the connection or closed it without responding to an idempotent request.
     pub(super) fn mark_unreached(&mut self, error: ProxyError) {
-        let is_lost = matches!(error, ProxyError::UpstreamClosed | ProxyError::UpstreamReset);
-        if self.peer.direction == Some(Direction::Inbound)
-            && (matches!(error, ProxyError::ConnectFailed | ProxyError::NoPort)
-                || is_lost && self.request.head.is_idempotent)
-        {
-            for part in [UNREACHED.0, b": ", UNREACHED.1, b"\r\n"] {
+        if self.peer.direction != Some(Direction::Inbound) || self.attempt.retries > 0 {
+            return;
+        }
+
+        let values: &[&[u8]] = match error {
+            ProxyError::ConnectFailed | ProxyError::NoPort => &[UNREACHED.1],
+            ProxyError::UpstreamClosed | ProxyError::UpstreamReset
+                if self.request.head.is_idempotent =>
+            {
+                &[UNREACHED.1, LOST]
+            }
+            _ => &[],
+        };
+        for &value in values {
+            for part in [UNREACHED.0, b": ", value, b"\r\n"] {
                 self.response.extra_headers.extend_from_slice(part);
             }
         }

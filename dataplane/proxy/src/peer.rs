@@ -35,6 +35,8 @@ pub(super) struct Peer {
     /// The rate limit bucket that the connection's last request used, cached to save the lookup
     /// when all its requests use the same one.
     pub(super) bucket: Cell<Option<KnownBucket>>,
+    /// Whether the connection closes after its next response, because its sidecar is shutting down.
+    pub(super) is_draining: Cell<bool>,
     tls: OnceCell<Rc<Handshake>>,
 }
 
@@ -87,6 +89,7 @@ impl Peer {
             direction,
             original_destination: OnceCell::new(),
             bucket,
+            is_draining: Cell::new(false),
             tls,
         })
     }
@@ -121,6 +124,16 @@ impl Peer {
             peer.tls.get_or_init(|| handshake.clone());
         }
         peer
+    }
+
+    /// Whether this is a sidecar's own program, or a caller that must prove its identity to one.
+    #[inline]
+    pub(super) fn is_member(&self) -> bool {
+        match self.direction {
+            Some(Direction::Outbound) => true,
+            Some(Direction::Inbound) => self.scheme == Scheme::Https,
+            None => false,
+        }
     }
 
     /// Whether the client has used QUIC for a server name that has client CAs of its own.

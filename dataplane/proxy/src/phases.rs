@@ -180,6 +180,11 @@ impl HttpProxy {
                 outcome?
             }
         };
+        if incoming.peer.direction == Some(crate::Direction::Inbound)
+            && let Some(exchange) = self.exchanges.get(incoming.id)
+        {
+            exchange.routing.admitted.keep(&routed.query, &mut self.io.buffers);
+        }
         Ok(Destination { target, is_path_normalized: routed.is_path_normalized })
     }
 

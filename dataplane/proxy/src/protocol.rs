@@ -73,7 +73,7 @@ impl HttpProxy {
 
     /// Closes idle clients and ends keep-alive, because the node is shutting down.
     pub fn drain_clients<D: Driver>(&mut self, cx: &mut Context<'_, D>, clients: &ClientCounts) {
-        self.close_idle_h1_clients(cx);
+        self.close_idle_h1_clients(cx, |_| true);
         self.end_keep_alive(cx, clients);
     }
 
@@ -82,7 +82,7 @@ impl HttpProxy {
     pub fn end_keep_alive<D: Driver>(&mut self, cx: &mut Context<'_, D>, clients: &ClientCounts) {
         self.draining = true;
         self.close_finished_backends(cx);
-        self.shut_down_h2_clients();
+        self.shut_down_h2_clients(|_| true);
         self.h3.shut_down_all(self.now.mono);
         // The shard may sleep after this call, so GOAWAY cannot wait for the next turn.
         self.flush(cx);

@@ -13,6 +13,9 @@ use driver::{ConnKey, Driver};
 
 use crate::timers::{DRAIN_POLL_INTERVAL, HALF_CLOSED_TUNNEL_TIMEOUT, OUTPUT_CHECK_INTERVAL};
 
+/// Bytes that any receiver's window takes at once, even if its program does not read.
+pub(crate) const MIN_WINDOW_BYTES: u64 = 16 << 10;
+
 /// How long a relay may go without progress.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct IdleTimeouts {

@@ -245,7 +245,7 @@ impl HttpProxy {
         match http_codec::request(
             &held,
             &mut HeadScan::default(),
-            &self.limits,
+            &self.profiles.members.head, // the wider limits, since the head has been admitted
             &mut self.scratch.fields,
         ) {
             Ok(Some(head)) => self.route_request(

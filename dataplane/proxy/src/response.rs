@@ -44,7 +44,7 @@ impl HttpProxy {
         let head = match http_codec::response(
             bytes,
             scan,
-            &self.limits,
+            &self.profiles.members.head,
             &mut self.scratch.fields,
             info,
         ) {
@@ -107,9 +107,8 @@ impl HttpProxy {
         let Some(target) = self.exchanges.peek(id).and_then(|it| it.attempt.target) else {
             return false;
         };
-        let is_unreached = self.exchanges.peek(id).is_some_and(|it| it.attempt.is_unreached);
-        let reason = if is_unreached { RetryReason::Refused } else { RetryReason::Status };
-        let is_retried = self.retry(cx, id, reason);
+        let unreached = self.exchanges.peek(id).and_then(|it| it.attempt.unreached);
+        let is_retried = self.retry(cx, id, unreached.unwrap_or(RetryReason::Status));
         if is_retried {
             self.backends.pool.note_response(target.slot, status >= 500, self.now.mono);
             if matches!(status, 502..=504) {

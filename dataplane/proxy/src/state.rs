@@ -19,6 +19,7 @@ use super::buffers::Buffers;
 use super::error::ErrorCounts;
 use super::observe::access_log::AccessLog;
 use super::observe::traces::Traces;
+use super::profile::ReadAhead;
 
 /// Number of buffered bytes that counts as a burst, after which memory is returned to the system.
 const BURST_BYTES: usize = 16 << 20;
@@ -46,6 +47,7 @@ pub(super) struct Io {
     pub(super) due: Vec<ConnKey>,
     /// Unsent bytes of all connections.
     pub(super) pending: usize,
+    pub(super) read_ahead: ReadAhead,
     /// The number of unsent bytes below which pooled buffers are next freed after a burst of
     /// output. 0 outside a burst.
     next_burst_mark: usize,
@@ -60,8 +62,27 @@ impl Io {
             wheel: TimerWheel::new(now.0),
             due: Vec::new(),
             pending: 0,
+            read_ahead: ReadAhead::GATEWAY,
             next_burst_mark: 0,
         }
+    }
+
+    /// The bytes that one request may buffer between HTTP/1 connections.
+    #[inline]
+    pub(super) fn credit(&self) -> usize {
+        self.read_ahead.credit(self.pending)
+    }
+
+    /// The bytes that one HTTP/2 stream may queue before its sender gets no more window.
+    #[inline]
+    pub(super) fn stream_credit(&self) -> usize {
+        self.credit().min(super::h2::MAX_STREAM_BACKLOG)
+    }
+
+    /// See [`ReadAhead::is_congested`].
+    #[inline]
+    pub(super) fn is_congested(&self) -> bool {
+        self.read_ahead.is_congested(self.pending)
     }
 
     /// Frees pooled buffers as the unsent output shrinks after a burst.

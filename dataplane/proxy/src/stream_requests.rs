@@ -39,7 +39,7 @@ impl HttpProxy {
         let parsed = http_codec::request(
             text,
             &mut HeadScan::default(),
-            &self.limits,
+            &self.profiles.of(&request.peer).head,
             &mut self.scratch.fields,
         );
         let head = match parsed.and_then(|head| head.ok_or(ParseError::HeadTooLarge)) {

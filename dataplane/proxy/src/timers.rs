@@ -154,7 +154,8 @@ impl HttpProxy {
         let Some(exchange) = self.exchanges.peek(id) else { return };
         let deadlines = &exchange.deadlines;
         let mut at = if exchange.owes_body(client) {
-            exchange.body_deadline(self.settings.body_timeout).min(now.after(MAX_CHECK_INTERVAL))
+            let timeout = self.profiles.of(&exchange.peer).body_timeout;
+            exchange.body_deadline(timeout).min(now.after(MAX_CHECK_INTERVAL))
         } else if client.is_blocked {
             now.after(OUTPUT_CHECK_INTERVAL)
         } else {
@@ -165,7 +166,7 @@ impl HttpProxy {
         }
         if !client.is_blocked && client.is_half_closed {
             let last_activity = deadlines.last_progress.max(client.last_read);
-            at = at.min(last_activity.after(self.h1.half_closed_timeout(exchange)));
+            at = at.min(last_activity.after(self.h1.half_closed_timeout(exchange, &self.profiles)));
         }
         if let Some(
             Wait::Delay(until)
@@ -306,7 +307,8 @@ impl HttpProxy {
     fn expired_timeout(&mut self, id: ExchangeId, client: ClientStatus) -> Option<ProxyError> {
         let (now, exchange) = (self.now.mono, self.exchanges.get(id)?);
         let is_watched = client.is_half_closed && !client.is_blocked;
-        let half_closed_timeout = is_watched.then(|| self.h1.half_closed_timeout(exchange));
+        let half_closed_timeout =
+            is_watched.then(|| self.h1.half_closed_timeout(exchange, &self.profiles));
         let (deadlines, owes_body) = (&exchange.deadlines, exchange.owes_body(client));
         let last_activity = deadlines.last_progress.max(client.last_read);
         if half_closed_timeout.is_some_and(|timeout| last_activity.after(timeout) <= now) {
@@ -333,7 +335,7 @@ impl HttpProxy {
                 Downstream::Stream(key, _) => self.h2.uploads(key).or_else(|| self.h3.uploads(key)),
                 _ => None,
             };
-            let is_slow = match self.settings.body_timeout {
+            let is_slow = match self.profiles.of(&exchange.peer).body_timeout {
                 Some(timeout) => exchange.misses_body_timeout(timeout, now),
                 None => exchange.has_spent_upload_credit(connection, now),
             };
@@ -344,7 +346,8 @@ impl HttpProxy {
                 (client.last_read.after(HALF_CLOSED_SEND_TIMEOUT), ProxyError::ClientGone)
             }
             (true, _) => {
-                (client.last_read.after(self.settings.send_timeout), ProxyError::SlowReader)
+                let timeout = self.profiles.of(&exchange.peer).send_timeout;
+                (client.last_read.after(timeout), ProxyError::SlowReader)
             }
             (false, _) => (exchange.idle_deadline(), late),
         };

@@ -18,6 +18,12 @@ pub fn pod_server_name(port: u16, trust_domain: &str) -> String {
     format!("{port}.pod.{trust_domain}")
 }
 
+/// Whether a TLS server name has the form of [`pod_server_name`]. A Service may be called `pod`, too.
+pub(super) fn is_pod_server_name(name: &str) -> bool {
+    let mut labels = name.split('.');
+    labels.nth(1) == Some("pod") && labels.nth(1) != Some("svc")
+}
+
 /// The sidecar of another pod.
 #[derive(Clone, Debug)]
 pub struct TunnelPeer {

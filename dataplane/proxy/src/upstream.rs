@@ -8,7 +8,6 @@ use super::backend::reuse::Verdict;
 use super::downstream::Backlog;
 use super::error::ProxyError;
 use super::exchange::{Downstream, ExchangeId, Upstream};
-use super::h2::MAX_STREAM_BACKLOG;
 use super::input::BodyData;
 use super::timers::SLOW_CONNECT;
 use crate::Context;
@@ -35,6 +34,8 @@ impl HttpProxy {
                 replay.push_queued_body(&mut io.buffers, data.bytes, unsent);
                 if unsent == 0 {
                     exchange.await_client(self.now.mono);
+                } else if io.is_congested() {
+                    exchange.attempt.replay.discard(&mut io.buffers);
                 }
             }
             Some(Upstream::Http2Pending(_)) | None => {
@@ -96,7 +97,7 @@ impl HttpProxy {
             Some(Upstream::Http1(key)) => {
                 let Some(backend) = self.h1.backends.peek(key) else { return Backlog::default() };
                 let is_stream = matches!(exchange.downstream, Downstream::Stream(..));
-                let limit = if is_stream { MAX_STREAM_BACKLOG } else { self.credit() };
+                let limit = if is_stream { self.io.stream_credit() } else { self.credit() };
                 let bytes = backend.out.pending();
 
                 // A tunnel drops such input, so that its client can go on to read.
@@ -105,7 +106,7 @@ impl HttpProxy {
             }
             Some(Upstream::Http2(key, stream)) => {
                 let bytes = self.h2.backlog(key, stream);
-                Backlog { bytes, is_full: bytes > MAX_STREAM_BACKLOG }
+                Backlog { bytes, is_full: bytes > self.io.stream_credit() }
             }
             Some(Upstream::Http2Pending(_)) => Backlog::default(),
             None => Backlog { bytes: 0, is_full: exchange.awaits_disk() },

@@ -2,6 +2,7 @@
 //! are decided locally.
 
 use std::sync::mpsc;
+use std::time::Duration;
 
 use driver::Waker;
 use limit::managed::{Message, Operation, Outcome, Peer, Router, frames};
@@ -21,6 +22,17 @@ pub struct Delegated {
     /// The node's decision, if there is one.
     pub outcome: Option<Outcome>,
     request_id: u64,
+}
+
+impl Delegated {
+    /// The tokens that the sidecar has granted by itself, if this is their report. A report needs no
+    /// response.
+    pub fn reported_tokens(&self) -> Option<u32> {
+        match self.operation {
+            Operation::Charge(tokens) if self.request_id == 0 => Some(tokens),
+            _ => None,
+        }
+    }
 }
 
 /// The limit service's end of the queues to and from a [`Delegate`].
@@ -73,9 +85,15 @@ impl Delegation {
 
 impl Delegate {
     /// Waits until there are rate limit operations to send to a cluster node, and returns up to
-    /// `max` of them; none once the limit service has ended.
-    pub fn next_batch(&self, max: usize) -> Vec<Delegated> {
-        self.waiting.recv().into_iter().chain(self.waiting.try_iter()).take(max).collect()
+    /// `max` of them, or none after `timeout`. Returns `None` once the limit service has ended.
+    pub fn next_batch(&self, max: usize, timeout: Duration) -> Option<Vec<Delegated>> {
+        match self.waiting.recv_timeout(timeout) {
+            Ok(first) => {
+                Some([first].into_iter().chain(self.waiting.try_iter()).take(max).collect())
+            }
+            Err(mpsc::RecvTimeoutError::Timeout) => Some(Vec::new()),
+            Err(mpsc::RecvTimeoutError::Disconnected) => None,
+        }
     }
 
     /// Passes delegated rate limit operations back to the sidecar's limit service, each with the

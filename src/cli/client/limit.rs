@@ -2,7 +2,8 @@
 
 use clap::{Args, Subcommand};
 use controlplane::admin::limits::{
-    BucketRequest, BucketStatus, CHECK, EXPLAIN, Guarantee, RESET, RejectedBuckets, TOP, TopRequest,
+    BucketRequest, BucketStatus, CHECK, CountedBy, EXPLAIN, Guarantee, RESET, RejectedBuckets, TOP,
+    TopRequest,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -112,12 +113,32 @@ pub(crate) fn limit(options: &LimitOptions) -> Result<(), String> {
         }
         LimitCommand::Get(bucket) => {
             let status = bucket.common.server.client()?.post_with(None, CHECK, &bucket.request());
-            bucket.common.print(&status.map_err(error_message)?, bucket_text)
+            let status: BucketStatus = status.map_err(error_message)?;
+            match status.counted_by {
+                Some(CountedBy::Sidecars) => return Err(counted_by_sidecars(&status, "shown")),
+                Some(CountedBy::NodesAndSidecars) => {
+                    eprintln!("warning: {}", counted_by_sidecars(&status, "shown"));
+                }
+                None => {}
+            }
+            bucket.common.print(&status, bucket_text)
         }
-        LimitCommand::Reset(bucket) => bucket
-            .common
-            .print(&bucket.common.post_with_token(RESET, &bucket.request())?, bucket_text),
+        LimitCommand::Reset(bucket) => {
+            let status: BucketStatus = bucket.common.post_with_token(RESET, &bucket.request())?;
+            if status.counted_by != Some(CountedBy::Sidecars) {
+                bucket.common.print(&status, bucket_text)?;
+            }
+            status.counted_by.map_or(Ok(()), |_| Err(counted_by_sidecars(&status, "reset")))
+        }
     }
+}
+
+fn counted_by_sidecars(status: &BucketStatus, action: &str) -> String {
+    format!(
+        "each instance counts {} in its own sidecar, and those buckets cannot be {action} from here; \
+         with `scope: cluster` the nodes count for all",
+        status.bucket
+    )
 }
 
 fn guarantee_text(

@@ -55,6 +55,7 @@ impl MeshInbox {
             drain_timeout: GATEWAY_DRAIN_TIMEOUT,
             access_log: None,
             traces: None,
+            data_dir: None,
         };
         let mut proxy = MeshProxy::start(options, log)?;
         proxy.listeners.listen(ListenerKey::Dispatcher(0), socket);
@@ -118,9 +119,10 @@ impl MeshInbox {
             roles: [(ListenerTable::dispatcher_port(0), ListenerRole::Dispatcher(Arc::new(table)))]
                 .into(),
             endpoints: snapshot.view.backends().into_iter().filter_map(local).collect(),
+            departure: None,
         };
-        let inputs =
-            ActiveInputs { mesh, settings: crate::sidecar::settings(), ..ActiveInputs::default() };
+        let settings = proxy::sidecar_settings(&plan.settings);
+        let inputs = ActiveInputs { mesh, settings, ..ActiveInputs::default() };
         proxy.compile(&mut plan)?;
         proxy.serve(&plan, &inputs, Default::default())
     }

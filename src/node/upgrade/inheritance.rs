@@ -294,14 +294,14 @@ impl Inheritance {
     }
 }
 
-fn failure(reason: &str) -> Message {
+pub(super) fn failure(reason: &str) -> Message {
     Message::Failed { reason: reason.chars().take(MAX_REASON_CHARS).collect() }
 }
 
 /// Returns standard input as the channel to the old process of an upgrade, if its peer is the
 /// process in `CORELANE_UPGRADE_FROM`. The peer is checked because commands run by jobs inherit
 /// that variable, but not the channel.
-fn channel_to_parent() -> Option<Channel> {
+pub(super) fn channel_to_parent() -> Option<Channel> {
     let parent: i32 = std::env::var(PARENT_VARIABLE).ok()?.parse().ok()?;
     let fd = io::stdin().as_fd().try_clone_to_owned().ok()?;
     (socket_peercred(&fd).ok()?.pid.as_raw_nonzero().get() == parent).then_some(Channel(fd))

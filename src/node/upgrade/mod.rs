@@ -23,6 +23,7 @@ mod program;
 pub(crate) mod requests;
 mod service_manager;
 mod settings;
+pub(crate) mod sidecar;
 mod successor;
 mod unused_listeners;
 
@@ -72,6 +73,8 @@ pub(crate) enum UpgradeError {
     NoSuccessor { new: StartError, previous: StartError },
     #[error("process {pid} serves, but keys or recent writes were lost: {cause}")]
     KeysLost { pid: u32, cause: String },
+    #[error(transparent)]
+    Sidecar(#[from] sidecar::SidecarError),
     #[error("the node was not upgraded: {0}")]
     Flags(#[from] flags::FlagError),
     #[error("the node was not upgraded: {0}")]

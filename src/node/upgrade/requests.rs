@@ -108,8 +108,13 @@ pub(crate) fn socket_address(pid: u32) -> io::Result<SocketAddr> {
 }
 
 impl Requests {
-    /// Opens the upgrade request socket. If that fails, SIGUSR2 still works.
-    pub(crate) fn listen(served: Publisher<ActiveConfig>, orders: Orders) -> Self {
+    /// Opens the upgrade request socket. If that fails, SIGUSR2 still works. A sidecar has no
+    /// `orders`, and takes only upgrades.
+    pub(crate) fn listen(
+        served: Publisher<ActiveConfig>,
+        orders: impl Into<Option<Orders>>,
+    ) -> Self {
+        let orders = orders.into();
         let (sender, events) = mpsc::channel();
         let requester = Requester { events: sender, is_busy: Arc::default() };
         let own = requester.clone();
@@ -119,7 +124,7 @@ impl Requests {
             .and_then(|address| UnixListener::bind_addr(&address))
             .and_then(|listener| {
                 let thread = std::thread::Builder::new().name("upgrade".into());
-                thread.spawn(move || own.accept(&listener, &served, &warning, &orders))
+                thread.spawn(move || own.accept(&listener, &served, &warning, orders.as_ref()))
             });
         if let Err(error) = started {
             tracing::info!(%error, "`corelane upgrade` cannot reach this process; use SIGUSR2");
@@ -155,7 +160,7 @@ impl Requester {
         listener: &UnixListener,
         served: &Publisher<ActiveConfig>,
         load_warning: &OnceLock<String>,
-        orders: &Orders,
+        orders: Option<&Orders>,
     ) {
         for client in listener.incoming() {
             let Ok(mut client) = client else {
@@ -187,12 +192,15 @@ impl Requester {
                     client.send(&Response::Accepted);
                 }
                 self.request(client);
-            } else if read.is_ok() && request == *WARNINGS_REQUEST {
+            } else if read.is_ok() && request == *WARNINGS_REQUEST && orders.is_some() {
                 let mut warnings = documents::rewrite_warnings(served.subscribe().get().config());
                 warnings.extend(load_warning.get().cloned());
                 let _ = client.set_write_timeout(Some(REQUEST_TIMEOUT));
                 let _ = serde_json::to_writer(client, &warnings); // the client may have left
-            } else if read.is_ok() && request == *RELOAD_REQUEST {
+            } else if read.is_ok()
+                && request == *RELOAD_REQUEST
+                && let Some(orders) = orders
+            {
                 let _ = client.set_write_timeout(Some(REQUEST_TIMEOUT));
                 let mut client = Client { stream: Some(client), ..Client::default() };
                 client.send(&Response::Accepted);

@@ -4,11 +4,15 @@ mod clusters;
 mod identity;
 mod lifecycle;
 mod machines;
+mod name_servers;
 mod plain_callers;
 mod policies;
 mod private_connections;
+mod quotas;
 mod shared_limits;
+mod streams;
 mod traffic;
+mod upgrade;
 mod workload_ca;
 mod zones;
 
@@ -39,6 +43,47 @@ fn program() -> Upstream {
         line.write(&request.head).map(|()| true)
     }
     Upstream::with(([127, 0, 0, 1], 0).into(), response)
+}
+
+/// Switches protocols on `/tunnel`, and echoes all further bytes.
+fn echo_tunnel(line: &mut Line, request: &ScriptRequest) -> io::Result<bool> {
+    if request.target != "/tunnel" {
+        return site(line, request);
+    }
+
+    line.write("HTTP/1.1 101 X\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n")?;
+    io::copy(&mut &line.stream, &mut &line.stream).map(|_| false)
+}
+
+/// Opens a tunnel to [`echo_tunnel`].
+#[track_caller]
+fn open_tunnel(address: SocketAddr) -> HttpClient {
+    let mut client = HttpClient::connect(address);
+    client.send(
+        "GET /tunnel HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n",
+    );
+    assert_eq!(client.head().expect("a response").status, 101);
+    client
+}
+
+fn echoes(tunnel: &mut HttpClient) -> bool {
+    tunnel.try_send("ping").is_ok() && tunnel.take(4).is_ok_and(|echo| echo == b"ping")
+}
+
+/// Applies a policy of `kind` for the Service `api`, and waits until `sidecar` uses it.
+#[track_caller]
+fn apply_policy(node: &Node, sidecar: &Sidecar, kind: &str, fields: &str) {
+    let document = format!(
+        "apiVersion: corelane.dev/v1\nkind: {kind}\nmetadata: {{name: api}}\n\
+         spec: {{targetRefs: [{{kind: Service, name: api}}], {fields}}}\n"
+    );
+    let output = support::commands::apply(node.admin, &document);
+    let revision: f64 =
+        output.split_whitespace().last().and_then(|it| it.parse().ok()).expect("a revision");
+
+    eventually("the sidecar has the policy", LIMIT, || {
+        sidecar.metric("corelane_sidecar_revision", &[]) >= revision
+    });
 }
 
 /// Starts an HTTP backend with its sidecar, as an instance of `service` on port 80.

@@ -42,11 +42,14 @@ fn check_selectors(
     }
 }
 
-/// A backend without endpoints, with the settings of its TrafficPolicy.
+/// A backend without endpoints, with the settings of its TrafficPolicy. `name` ends with `:PORT`.
 pub fn backend(name: String, policy: Option<&TrafficPolicy>) -> Backend {
+    let checked_port = policy.and_then(|policy| policy.checked_port.as_ref());
+    let is_checked = checked_port.is_none_or(|port| name.ends_with(&format!(":{}", port.value)));
+
     Backend {
         name,
-        health_check: policy.and_then(|policy| policy.health_check.clone()),
+        health_check: policy.and_then(|policy| policy.health_check.clone()).filter(|_| is_checked),
         has_adaptive_limit: policy.is_some_and(|policy| policy.has_adaptive_limit),
         max_requests: policy.and_then(|policy| policy.max_requests),
         queue: policy.and_then(|policy| policy.queue),
@@ -96,6 +99,15 @@ impl<'m> Backends<'m> {
         for service in services.filter(|service| service.is_target) {
             all.services.insert(&service.id, (service, all.inputs.len()));
             let policy = policies.get(&service.id);
+            if let Some(checked) = policy.and_then(|policy| policy.checked_port.as_ref())
+                && service.ports.iter().all(|port| u32::from(port.port) != checked.value)
+            {
+                let text = format!(
+                    "spec.healthCheck.port: Service {} has no port {}",
+                    service.id, checked.value
+                );
+                faults.push(Diagnostic::new(&checked.location, text));
+            }
             all.inputs.extend(service.ports.iter().map(|port| Backend {
                 is_http2: port.is_http2,
                 balance: service.balance,

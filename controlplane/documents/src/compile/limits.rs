@@ -31,6 +31,7 @@ impl Limits {
         let mut all = Self { inputs: Vec::new(), targets: HashMap::new() };
         let policies = model.policies.iter().chain(&partial.policies).map(|policy| &**policy);
         let routes = routes_by_id(model, partial, policies.clone().next().is_some());
+        check_descriptors(policies.clone(), faults);
         check_names(policies, faults);
         for policy in &model.policies {
             let first = all.inputs.len();
@@ -84,6 +85,28 @@ fn check_names<'m>(
                     "spec.limits[{n}].name: '{}' is the name of the limit at {other}, too, and \
                      names of limits are unique on a node",
                     name.value
+                );
+                faults.push(Diagnostic::new(&name.location, text));
+            }
+        }
+    }
+}
+
+/// Reports limits with the same `descriptor`, of which only the first would ever count.
+fn check_descriptors<'m>(
+    policies: impl Iterator<Item = &'m RateLimitPolicy>,
+    faults: &mut Vec<Diagnostic>,
+) {
+    let mut seen = HashMap::new();
+    for policy in policies {
+        for limit in &policy.limits {
+            let Some(descriptor) = &limit.options.descriptor else { continue };
+            let Some(other) = seen.insert(descriptor, &limit.name) else { continue };
+
+            if let Some((n, name)) = policy.names.iter().find(|(_, it)| it.value == limit.name) {
+                let text = format!(
+                    "spec.limits[{n}].descriptor: the limit {other} has the same one, and a \
+                     descriptor counts for one limit"
                 );
                 faults.push(Diagnostic::new(&name.location, text));
             }

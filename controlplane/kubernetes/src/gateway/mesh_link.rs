@@ -82,7 +82,8 @@ pub(crate) async fn join_mesh(client: ApiClient, access: MeshAccess, events: flu
         AgentEvent::Rejected(reason) => tracing::error!("cannot join the mesh: {reason}"),
         AgentEvent::Registered(..) => {}
     };
-    match Agent::start(&join, &spec, data_dir.as_deref(), Arc::new(access), Box::new(report)) {
+    match Agent::start(&join, &spec, data_dir.as_deref(), None, Arc::new(access), Box::new(report))
+    {
         Ok(_agent) => std::future::pending().await,
         Err(error) => tracing::error!("cannot join the mesh: {error}"),
     }

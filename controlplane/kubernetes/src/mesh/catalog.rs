@@ -287,7 +287,7 @@ fn head_limit(store: &Store, namespace: &str) -> Option<ViewDocument> {
     let Content::ProxySettings(settings) = &store.get(Kind::ProxySettings, &id)?.content else {
         return None;
     };
-    Some(controlplane::mesh::head_limit_document(&settings.max_head_bytes.into()))
+    Some(controlplane::mesh::settings_document(settings))
 }
 
 /// Returns the object as a Pod, if it is a pod with a sidecar.

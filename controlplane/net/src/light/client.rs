@@ -106,6 +106,12 @@ impl LightClient {
         (state.enrolment, state.is_enrolled) = (enrolment, true);
     }
 
+    /// Continues under the instance ID of an earlier process, or with `None` under a new one.
+    pub fn set_instance(&mut self, instance: Option<u64>) {
+        self.instance = instance.unwrap_or_else(|| random().max(1));
+        self.connection = None;
+    }
+
     /// Sends the content of this file with each new connection, as a service account's token.
     pub fn set_token_file(&self, file: Option<PathBuf>) {
         self.state().token_file = file;

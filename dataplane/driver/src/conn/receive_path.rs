@@ -18,6 +18,8 @@ pub struct ReceivePath {
     /// Number of consecutive received buffers whose size suggests switching to the other receive
     /// mode.
     streak: u8,
+    /// Whether the connection never receives more than one buffer per event loop iteration.
+    is_paced: bool,
 }
 
 impl ReceivePath {
@@ -93,8 +95,19 @@ impl ReceivePath {
         }
     }
 
+    /// Limits the connection to one buffer per event loop iteration from now on. Otherwise all of its
+    /// socket's buffer may be delivered before a pause takes effect.
+    pub fn pace(&mut self, driver: &mut impl Driver, key: ConnKey) {
+        if !std::mem::replace(&mut self.is_paced, true) {
+            self.set(driver, key, self.mode);
+        }
+    }
+
     fn set(&mut self, driver: &mut impl Driver, key: ConnKey, mode: ReceiveMode) {
-        *self = Self { mode, streak: 0 };
-        driver.set_receive_mode(key, mode);
+        self.mode = mode;
+        self.streak = 0;
+
+        let is_stepwise = self.is_paced && mode == ReceiveMode::Buffers;
+        driver.set_receive_mode(key, if is_stepwise { ReceiveMode::Stepwise } else { mode });
     }
 }

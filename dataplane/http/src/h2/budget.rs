@@ -42,13 +42,16 @@ pub(crate) struct FloodBudget {
     /// Number of WINDOW_UPDATE frames that the peer may still send before it counts as a flood.
     /// Sending data raises it.
     window_updates: u32,
+    /// Whether the peer is trusted, and no flood is an error.
+    pub(super) is_lifted: bool,
 }
 
 impl FloodBudget {
     /// Counts a stream that the peer has cancelled, or has made us reset, against the connection's
     /// rate limit on resets.
     pub(crate) fn charge_reset(&mut self, now: Nanos) -> Result<(), ConnectionError> {
-        self.resets.spend(1, now).then_some(()).ok_or(ConnectionError::Limit("stream resets"))
+        let is_allowed = self.is_lifted || self.resets.spend(1, now);
+        is_allowed.then_some(()).ok_or(ConnectionError::Limit("stream resets"))
     }
 
     /// Counts a PING, SETTINGS, PRIORITY, empty DATA or other frame without request data against
@@ -58,10 +61,8 @@ impl FloodBudget {
         tokens: u32,
         now: Nanos,
     ) -> Result<(), ConnectionError> {
-        self.control
-            .spend(tokens, now)
-            .then_some(())
-            .ok_or(ConnectionError::Limit("control frames"))
+        let is_allowed = self.is_lifted || self.control.spend(tokens, now);
+        is_allowed.then_some(()).ok_or(ConnectionError::Limit("control frames"))
     }
 
     pub(super) fn charge_window_update(&mut self, now: Nanos) -> Result<(), ConnectionError> {

@@ -89,6 +89,8 @@ pub(super) struct Windows {
     /// Total bytes by which the receive windows of open streams have grown beyond their initial
     /// size.
     pub(super) growth: u32,
+    /// Whether refills leave the windows of streams at their present sizes.
+    pub(super) is_growth_paused: bool,
     /// When the latest DATA frame arrived.
     pub(super) last_data_at: Nanos,
 }
@@ -99,7 +101,7 @@ pub struct Connection<T> {
     pub(super) role: Role,
     /// The connection's window is refilled on receipt, so that the data of a stalled stream never
     /// blocks the other streams. Only the streams' windows bound memory.
-    pub(super) limits: &'static StreamLimits,
+    pub(super) limits: StreamLimits,
     pub(super) reader: FrameReader,
     pub(super) peer: PeerSettings,
     pub(super) windows: Windows,
@@ -131,7 +133,7 @@ impl<T: Copy> Connection<T> {
     pub fn with_limits(
         role: Role,
         max_head_bytes: usize,
-        limits: &'static StreamLimits,
+        limits: &StreamLimits,
         out: &mut Vec<u8>,
     ) -> Self {
         let own = match role {
@@ -149,7 +151,7 @@ impl<T: Copy> Connection<T> {
         );
         Self {
             role,
-            limits,
+            limits: *limits,
             reader: FrameReader::new(role, 2 * max_head_bytes),
             peer: PeerSettings {
                 has_arrived: false,
@@ -163,6 +165,7 @@ impl<T: Copy> Connection<T> {
                 send: DEFAULT_WINDOW.into(),
                 received: 0,
                 growth: 0,
+                is_growth_paused: false,
                 last_data_at: Nanos(0),
             },
             budget: FloodBudget::default(),
@@ -175,6 +178,11 @@ impl<T: Copy> Connection<T> {
             last_pumped: StreamId::CONNECTION,
             is_discarding: false,
         }
+    }
+
+    /// Lets the peer reset streams and send control frames at any rate.
+    pub fn lift_flood_limits(&mut self) {
+        self.budget.is_lifted = true;
     }
 
     /// Whether the peer's first SETTINGS have arrived.

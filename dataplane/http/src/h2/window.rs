@@ -25,11 +25,20 @@ impl<T: Copy> Connection<T> {
         self.refill_connection(out);
     }
 
+    /// Stops or resumes the growth of the streams' windows, for a caller that is short of memory.
+    #[inline]
+    pub fn pause_growth(&mut self, is_paused: bool) {
+        self.windows.is_growth_paused = is_paused;
+    }
+
     fn refill_stream(&mut self, out: &mut Vec<u8>, index: usize) {
         let recv = &mut self.streams[index].recv;
         recv.refilled_at = self.windows.last_data_at;
         // A small window would limit a transfer to 64 KiB per round trip.
-        let desired = recv.target.min(self.limits.max_stream_window - recv.target);
+        let desired = match self.windows.is_growth_paused {
+            true => 0,
+            false => recv.target.min(self.limits.max_stream_window - recv.target),
+        };
         if self.windows.growth + desired > self.limits.max_growth {
             self.reclaim_growth();
         }

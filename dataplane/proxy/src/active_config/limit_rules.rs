@@ -23,6 +23,12 @@ impl ActiveConfig {
         Some(name_of(limit, values))
     }
 
+    /// The processes that apply the named rate limit to requests.
+    pub fn limit_enforcers(&self, limit: &str) -> limits::Enforcers {
+        let id = self.config.limit_named(limit.as_bytes());
+        id.map(|id| self.config.limit(id).enforcers()).unwrap_or_default()
+    }
+
     /// The number of components in the key of the named rate limit.
     pub fn limit_key_len(&self, limit: &str) -> Option<usize> {
         Some(self.config.limit(self.config.limit_named(limit.as_bytes())?).keys().len())

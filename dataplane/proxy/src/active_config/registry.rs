@@ -298,6 +298,7 @@ impl EndpointRegistry {
         let plans =
             limits.clone().map(|it| Some(it.plan()).filter(|plan| *plan != Plan::default()));
         let limit_plans = plans.map(|plan| plan.map(LimitPlan::from)).collect();
+        let descriptors = crate::rls::DescriptorTree::of(&config);
         let limit_tags = limits.clone().map(LimitTag::of).collect();
         let constant_fields =
             limits.map(|it| limit_headers::constant_fields(it.name(), it.window())).collect();
@@ -336,6 +337,9 @@ impl EndpointRegistry {
             trusted: inputs.trusted.clone(),
             acme: inputs.acme.clone(),
             settings: inputs.settings,
+            profiles: crate::profile::Profiles::new(&inputs.settings, inputs.mesh.is_sidecar()),
+            departure: inputs.mesh.departure.clone(),
+            descriptors,
             socket_guard: SocketGuard::new(&inputs.paths),
             endpoints,
             list: self.lists,

@@ -37,6 +37,9 @@ impl HttpProxy {
             return self.open_h1_backend(cx, id, *target, Vec::new()).map(Upstream::Http1);
         }
 
+        // A program may serve gRPC beside HTTP/1.1 on one port.
+        target.is_http2 |= exchange.request.head.is_grpc && exchange.peer.direction.is_some();
+
         let is_risky = target.is_http2 && exchange.adapt_to_http2(target, self.served.get());
         exchange.attempt.reuse.begin_attempt(target.reuse);
         let scope = exchange.attempt.reuse.scope();

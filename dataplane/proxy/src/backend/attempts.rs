@@ -107,6 +107,10 @@ impl Attempts<'_> {
         if !exchange.attempt.replay.is_kept() || exchange.is_health_check() {
             return false;
         }
+        if matches!(reason, RetryReason::ConnectionLost { .. }) && exchange.is_repeated_by_caller()
+        {
+            return false;
+        }
         exchange.deadlines.last_progress = self.now;
         let of_rule = exchange.rule_retry().map(|retry| retry.attempts);
         let attempt = &mut exchange.attempt;

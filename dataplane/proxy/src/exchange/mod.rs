@@ -182,6 +182,7 @@ pub(super) struct Routing {
     /// The event that the request waits for. Its head is in `held_head` meanwhile.
     pub(super) wait: Option<Wait>,
     pub(super) held_head: Vec<u8>,
+    pub(super) admitted: super::revocation::AdmittedRequest,
     /// Whether another shard has already been asked for an idle backend connection for this
     /// request.
     pub(super) has_borrowed: bool,
@@ -253,9 +254,9 @@ pub(super) struct Attempt {
     /// Whether the request itself may make a healthy backend fail, as one with a very large head
     /// can. Its failure then counts against neither the endpoint nor the circuit breaker.
     pub(super) is_exempt: bool,
-    /// Whether the destination's sidecar has reported that its local application refused the
-    /// connection.
-    pub(super) is_unreached: bool,
+    /// The reason for a retry that the destination's sidecar has reported, if its application has
+    /// refused or lost the connection.
+    pub(super) unreached: Option<super::backend::connect::RetryReason>,
     pub(super) reuse: Reuse,
     pub(super) replay: Replay,
 }
@@ -342,6 +343,7 @@ impl Exchange {
         self.record.release(buffers);
         self.attempt.replay.discard(buffers);
         buffers.put(&mut self.routing.held_head);
+        self.routing.admitted.release(buffers);
         buffers.put(&mut self.request.early_body.data);
         buffers.put(&mut self.request.early_body.trailers);
         self.request.early_body.spooled = None;

@@ -291,7 +291,7 @@ impl HttpProxy {
         if pending == 0 {
             exchange.await_client(self.now.mono);
         }
-        if has_ended && self.is_tunnel_finished(id) {
+        if has_ended && self.is_tunnel_finished(cx.driver, id) {
             self.finish_tunnel(cx, id);
         } else if pending <= self.credit() / 2 {
             self.resume_downstream(id);

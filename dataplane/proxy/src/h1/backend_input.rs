@@ -43,6 +43,9 @@ impl HttpProxy {
         let Some(backend) = self.h1.backends.get(key) else { return };
         self.stats.upstream_bytes.add(recv_buffer.len() as u64);
         backend.path.check_head(cx.driver, key, recv_buffer);
+        if self.io.read_ahead.must_pace(recv_buffer.len(), self.exchanges.open_count()) {
+            backend.path.pace(cx.driver, key);
+        }
         let response = &mut backend.response;
         match backend.state {
             State::Busy(id) if response.is_unrequested => {
@@ -208,7 +211,7 @@ impl HttpProxy {
                 response.persistence =
                     Persistence::of(&head, &self.scratch.fields, exchange, timeout);
             }
-            response.body = Some(Body::new(head.body, &self.limits, Sender::Server));
+            response.body = Some(Body::new(head.body, &self.profiles.members.head, Sender::Server));
         }
         let is_last = response.body.as_ref().is_some_and(Body::is_done);
         self.forward_response_head(id, bytes, &head, is_last);

@@ -44,7 +44,7 @@ pub(crate) struct Rejected {
 #[derive(Debug)]
 pub(crate) struct ClientConn {
     pub(super) key: ConnKey,
-    pub(super) peer: Rc<Peer>,
+    pub(crate) peer: Rc<Peer>,
     pub(crate) rejected: Option<Rejected>,
     pub(super) stage: Stage,
     pub(super) input: ClientInput,
@@ -175,6 +175,7 @@ impl ClientConn {
         let awaits_continue =
             exchange.request.head.expects_continue && !exchange.response.has_continued;
         let stays_unread = unread > MAX_DISCARD_BYTES || awaits_continue && unread > 0;
+        let must_close = must_close || self.peer.is_draining.get();
         self.response.keep_alive &= !(must_close || stays_unread || self.is_last());
     }
 

@@ -8,8 +8,13 @@ use http_codec::Framing;
 use super::client::{ClientConn, Rejected, Stage};
 use crate::Context;
 use crate::HttpProxy;
+use crate::dead_peers;
 use crate::error::ProxyError;
-use crate::timers::{DRAIN_POLL_INTERVAL, HALF_CLOSED_SEND_TIMEOUT, MAX_CHECK_INTERVAL};
+use crate::peer::Peer;
+use crate::profile::Profiles;
+use crate::timers::{
+    DRAIN_POLL_INTERVAL, HALF_CLOSED_SEND_TIMEOUT, MAX_CHECK_INTERVAL, OUTPUT_CHECK_INTERVAL,
+};
 
 /// How long a client may take for its next request while the node shuts down.
 const DRAIN_IDLE_TIMEOUT: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
@@ -29,7 +34,11 @@ impl HttpProxy {
             Stage::Head if client.has_input() && !is_scheduled && !client.is_paused => {
                 client.close_after_output(&mut self.io, now)
             }
-            Stage::Closing if client.out.send.is_lingering() => self.close_h1_client(cx, key, None),
+            Stage::Closing if client.out.send.is_lingering() => {
+                if !client.still_reads(cx.driver, &self.profiles, now) {
+                    self.close_h1_client(cx, key, None);
+                }
+            }
             Stage::Head | Stage::Closing => client.await_reading(&mut self.io, now),
             Stage::Tunnel(id) => self.tunnel_client_ended(cx, id),
             Stage::Exchange(id) if client.body.is_done() || client.has_input() => {
@@ -53,10 +62,10 @@ impl HttpProxy {
             }
             _ if client.out.send.in_flight() > 0 => {
                 let may_be_gone = client.input.has_ended && client.peer.direction.is_none();
-                let timeout =
-                    if may_be_gone { HALF_CLOSED_SEND_TIMEOUT } else { self.settings.send_timeout };
+                let send_timeout = self.profiles.of(&client.peer).send_timeout;
+                let timeout = if may_be_gone { HALF_CLOSED_SEND_TIMEOUT } else { send_timeout };
                 let deadline = client.out.send.look(cx.driver, key, now).after(timeout);
-                if deadline > now {
+                if deadline > now && !dead_peers::is_client_dead(cx.driver, key) {
                     return client
                         .set_timer(&mut self.io, deadline.min(now.after(MAX_CHECK_INTERVAL)));
                 }
@@ -73,6 +82,12 @@ impl HttpProxy {
                 client.close.has_sent_more = false;
                 client.set_timer(&mut self.io, now.after(LINGER));
             }
+            Stage::Closing if client.out.send.is_lingering() => {
+                if !client.still_reads(cx.driver, &self.profiles, now) {
+                    return self.close_h1_client(cx, key, None);
+                }
+                client.set_timer(&mut self.io, now.after(LINGER));
+            }
             Stage::Head | Stage::Closing => self.close_h1_client(cx, key, None),
         }
     }
@@ -87,11 +102,11 @@ impl HttpProxy {
         if client.close.needs_reset {
             return self.reset_when_drained(cx, key);
         }
-        if client.input.has_ended {
+        if client.input.has_ended && !client.still_reads(cx.driver, &self.profiles, self.now.mono) {
             return self.close_h1_client(cx, key, None);
         }
         if client.out.send.linger(cx.driver, key) {
-            if std::mem::take(&mut client.is_paused) {
+            if std::mem::take(&mut client.is_paused) && !client.input.has_ended {
                 cx.driver.resume(key);
             }
             client.since = self.now.mono;
@@ -103,11 +118,17 @@ impl HttpProxy {
     /// the send timeout has expired.
     fn reset_when_drained<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let Some(client) = self.h1.clients.get(key) else { return };
-        let deadline = client.out.send.since().after(self.settings.send_timeout);
-        if deadline <= self.now.mono || cx.driver.unacknowledged(key) == 0 {
+        let waited = self.now.mono.since(client.out.send.since());
+        if waited >= self.profiles.of(&client.peer).send_timeout
+            || cx.driver.unacknowledged(key) == 0
+            || dead_peers::is_client_dead(cx.driver, key)
+        {
             return self.close_h1_client(cx, key, None);
         }
-        client.set_timer(&mut self.io, self.now.mono.after(DRAIN_POLL_INTERVAL));
+
+        let is_stalled = waited > MAX_CHECK_INTERVAL;
+        let interval = if is_stalled { OUTPUT_CHECK_INTERVAL } else { DRAIN_POLL_INTERVAL };
+        client.set_timer(&mut self.io, self.now.mono.after(interval));
     }
 
     /// Closes an HTTP/1 client connection immediately. Its open exchange, if any, ends with
@@ -145,9 +166,14 @@ impl HttpProxy {
 
     /// Closes idle HTTP/1 clients during shutdown. A client that has just had a response gets a
     /// short grace period for another request, whose response carries `Connection: close`.
-    pub(crate) fn close_idle_h1_clients<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+    pub(crate) fn close_idle_h1_clients<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        is_selected: impl Fn(&Peer) -> bool,
+    ) {
         let idle = self.h1.clients.iter().filter(|client| {
             client.stage == Stage::Head
+                && is_selected(&client.peer)
                 && !client.has_input()
                 && client.out.pending() == 0
                 && client.since.after(DRAIN_IDLE_TIMEOUT) <= self.now.mono
@@ -175,6 +201,22 @@ impl HttpProxy {
 }
 
 impl ClientConn {
+    /// Whether to keep the socket of a tunnel or a mesh member that has yet to acknowledge its last
+    /// data. After a close, the kernel would give up on a paused reader within minutes.
+    fn still_reads(&mut self, driver: &impl Driver, profiles: &Profiles, now: Nanos) -> bool {
+        let profile = profiles.of(&self.peer);
+        let timeout = match self.close.was_tunnel {
+            true => profile.tunnel_timeout,
+            false if self.peer.is_member() => profile.send_timeout,
+            false => return false,
+        };
+
+        let delivery = self.out.poll_delivery(driver, self.key, now);
+        !delivery.is_complete()
+            && delivery.last_progress.after(timeout) > now
+            && !dead_peers::is_client_dead(driver, self.key)
+    }
+
     /// Whether to keep lingering, because the client is still sending and has time left.
     fn lingers_on(&self, now: Nanos, max_linger: Nanos) -> bool {
         self.close.has_sent_more

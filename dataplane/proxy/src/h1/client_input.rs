@@ -56,6 +56,9 @@ impl HttpProxy {
         }
         let Some(client) = self.h1.clients.get(key) else { return };
         self.stats.received_bytes.add(recv_buffer.len() as u64);
+        if self.io.read_ahead.must_pace(recv_buffer.len(), self.exchanges.open_count()) {
+            client.path.pace(cx.driver, key);
+        }
         if client.stage == Stage::Closing {
             client.close.has_sent_more = true;
         } else if !client.has_input() {
@@ -112,7 +115,7 @@ impl HttpProxy {
                     let head = http_codec::request(
                         data.bytes,
                         &mut client.input.scan,
-                        &self.limits,
+                        &self.profiles.of(&client.peer).head,
                         &mut self.scratch.fields,
                     );
                     if !client.input.has_had_request && speaks_http2(cx.driver, key, data.bytes) {
@@ -160,7 +163,7 @@ impl HttpProxy {
         {
             client.peer.read_handshake(cx.driver, key);
         }
-        client.body = Body::new(head.body, &self.limits, Sender::Client);
+        client.body = Body::new(head.body, &self.profiles.of(&client.peer).head, Sender::Client);
         client.response = ResponseFraming { body: Framing::None, keep_alive: head.keep_alive };
         let (origin, is_complete) =
             ((Downstream::Http1(key), client.peer.clone()), client.body.is_done());
@@ -250,7 +253,8 @@ impl HttpProxy {
                     return client.close_after_output(&mut self.io, now); // the head stays incomplete
                 }
                 if !std::mem::replace(&mut client.input.is_within_head, true) {
-                    client.set_timer(&mut self.io, now.after(self.settings.head_timeout));
+                    let timeout = self.profiles.of(&client.peer).head_timeout;
+                    client.set_timer(&mut self.io, now.after(timeout));
                 }
             }
             Stage::Exchange(id) if client.is_last() && !client.body.is_done() => {

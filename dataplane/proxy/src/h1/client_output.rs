@@ -54,7 +54,8 @@ impl HttpProxy {
                 Stage::Closing => return self.linger(cx, key),
                 Stage::Head if client.is_last() => return self.close_h1_client(cx, key, None),
                 Stage::Head if !client.has_input() => {
-                    client.become_idle(&mut self.io, now, self.settings.idle_timeout)
+                    let timeout = self.profiles.of(&client.peer).idle_timeout;
+                    client.become_idle(&mut self.io, now, timeout)
                 }
                 _ => {}
             }
@@ -75,7 +76,8 @@ impl HttpProxy {
         if !client.response.keep_alive || !is_request_complete || client.is_last() {
             return client.close_after_output(&mut self.io, self.now.mono);
         }
-        client.become_idle(&mut self.io, self.now.mono, self.settings.idle_timeout);
+        let timeout = self.profiles.of(&client.peer).idle_timeout;
+        client.become_idle(&mut self.io, self.now.mono, timeout);
         if client.has_input() && !fault::is_active("pipelined_request_forgotten") {
             client.schedule(&mut self.h1.resumed);
         }

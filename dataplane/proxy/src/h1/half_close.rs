@@ -10,21 +10,17 @@ use driver::Driver;
 use super::Connections;
 use super::backend::State;
 use crate::exchange::{Downstream, Exchange, ExchangeId, Upstream};
-
-/// How long a half-closed client is kept while nothing is sent to it, unless
-/// [`SIDECAR_TIMEOUT`] applies. (nginx and Envoy close immediately.)
-const HALF_CLOSED_TIMEOUT: Nanos = Nanos::SECOND;
-/// How long a backend may be silent once a sidecar has forwarded a half-close, or holds it back.
-const SIDECAR_TIMEOUT: Nanos = Nanos(60 * Nanos::SECOND.0);
+use crate::profile::Profiles;
 
 impl Connections {
     /// How long the half-closed client of an exchange is kept while nothing is sent to it.
     #[cold]
-    pub(crate) fn half_closed_timeout(&self, exchange: &Exchange) -> Nanos {
+    pub(crate) fn half_closed_timeout(&self, exchange: &Exchange, profiles: &Profiles) -> Nanos {
+        let profile = profiles.of(&exchange.peer);
         if self.is_half_close_forwarded(exchange) || self.holds_tunnel_data(exchange) {
-            SIDECAR_TIMEOUT
+            profile.half_closed_timeout
         } else {
-            HALF_CLOSED_TIMEOUT
+            profile.half_close_grace
         }
     }
 

@@ -18,7 +18,7 @@ use crate::error::ProxyError;
 use crate::exchange::{Downstream, Exchange, ExchangeId, Upstream};
 use crate::relay_end::{self, IdleTimeouts};
 use crate::state::Io;
-use crate::timers::MAX_CHECK_INTERVAL;
+use crate::timers::{DRAIN_POLL_INTERVAL, MAX_CHECK_INTERVAL};
 
 /// Mutable borrows of an upgraded (`101 Switching Protocols`) exchange and of its two connections.
 struct Tunnel<'a> {
@@ -43,8 +43,11 @@ impl Tunnel<'_> {
     }
 
     fn restart_timer(&mut self) {
-        let deadline = self.now.after(self.idle_timeouts().delivered);
-        self.client.set_timer(self.io, deadline);
+        let delay = match self.have_both_ended() {
+            true => DRAIN_POLL_INTERVAL,
+            false => self.idle_timeouts().delivered,
+        };
+        self.client.set_timer(self.io, self.now.after(delay));
     }
 
     /// Checks the delivery in both directions, except to a client that has reset the connection.
@@ -77,10 +80,18 @@ impl Tunnel<'_> {
         self.client.output(self.io);
     }
 
-    /// Whether both sides have ended in order, and the kernel has the client's last data.
-    fn is_finished(&self) -> bool {
-        let has_client_finished = self.client.input.has_ended && !self.client.close.is_reset;
-        has_client_finished && self.backend.has_ended && self.backend.out.pending() == 0
+    /// Whether both sides have ended in order.
+    fn have_both_ended(&self) -> bool {
+        self.client.input.has_ended && !self.client.close.is_reset && self.backend.has_ended
+    }
+
+    /// Whether both sides have ended in order, and the backend has the client's last data. After a
+    /// close, the kernel would give up on a paused reader within minutes.
+    fn is_finished(&self, driver: &impl Driver) -> bool {
+        self.have_both_ended()
+            && self.backend.out.pending() == 0
+            && (self.exchange.request.body_bytes <= relay_end::MIN_WINDOW_BYTES
+                || driver.unacknowledged(self.backend.key) == 0)
     }
 }
 
@@ -93,14 +104,8 @@ impl HttpProxy {
             return None;
         };
         let (client, backend) = (self.h1.clients.get(client)?, self.h1.backends.get(backend)?);
-        Some(Tunnel {
-            exchange,
-            client,
-            backend,
-            io: &mut self.io,
-            now: self.now.mono,
-            timeout: self.settings.tunnel_timeout,
-        })
+        let timeout = self.profiles.of(&client.peer).tunnel_timeout;
+        Some(Tunnel { exchange, client, backend, io: &mut self.io, now: self.now.mono, timeout })
     }
 
     /// The tunnel that a client connection carries, if any.
@@ -111,8 +116,8 @@ impl HttpProxy {
         }
     }
 
-    pub(super) fn is_tunnel_finished(&mut self, id: ExchangeId) -> bool {
-        self.tunnel(id).is_some_and(|tunnel| tunnel.is_finished())
+    pub(super) fn is_tunnel_finished(&mut self, driver: &impl Driver, id: ExchangeId) -> bool {
+        self.tunnel(id).is_some_and(|tunnel| tunnel.is_finished(driver))
     }
 
     /// Whether one side of a tunnel takes no more data.
@@ -202,7 +207,7 @@ impl HttpProxy {
         if tunnel.is_client_gone() {
             return self.tunnel_client_gone(cx, id);
         }
-        if tunnel.is_finished() {
+        if tunnel.is_finished(cx.driver) {
             return self.finish_tunnel(cx, id);
         }
 
@@ -263,6 +268,8 @@ impl HttpProxy {
         if tunnel.client.close.reset_follows_eof {
             tunnel.forward_client_eof(cx.driver);
             tunnel.backend.needs_reset = false;
+        } else if tunnel.client.peer.direction.is_some() {
+            tunnel.backend.needs_reset = true; // as over a direct connection
         }
         if delivery.is_complete() {
             return self.close_h1_client(cx, client, Some(ProxyError::ClientGone));
@@ -289,18 +296,22 @@ impl HttpProxy {
             tunnel.client.close.needs_reset = true;
             self.recorder().note_error(id, ProxyError::UpstreamReset);
             self.finish_tunnel(cx, id);
-        } else if tunnel.is_finished() {
+        } else if tunnel.is_finished(cx.driver) {
             self.finish_tunnel(cx, id);
-        } else if !tunnel.client.input.has_ended {
+        } else if !tunnel.is_client_gone() {
             tunnel.forward_backend_eof();
             tunnel.restart_timer();
         }
     }
 
     /// Closes a tunnel whose idle timeout has expired, or that has delivered the last data of a
-    /// client that is gone.
+    /// client that has ended.
     pub(super) fn tunnel_due<D: Driver>(&mut self, cx: &mut Context<'_, D>, id: ExchangeId) {
         let Some(mut tunnel) = self.tunnel(id) else { return };
+        if tunnel.is_finished(cx.driver) {
+            return self.finish_tunnel(cx, id);
+        }
+
         let client = tunnel.client.key;
         let delivery = tunnel.poll_delivery(cx.driver);
         let deadline = tunnel.idle_timeouts().deadline(delivery);
@@ -316,7 +327,10 @@ impl HttpProxy {
 
         if deadline > tunnel.now {
             // The shorter timeout of a half-closed tunnel begins when its data is delivered.
-            let check = tunnel.now.after(MAX_CHECK_INTERVAL);
+            let check = match tunnel.have_both_ended() {
+                true => relay_end::next_drain_check(delivery, tunnel.now),
+                false => tunnel.now.after(MAX_CHECK_INTERVAL),
+            };
             let at = if delivery.is_complete() { deadline } else { deadline.min(check) };
             return tunnel.client.set_timer(tunnel.io, at);
         }
@@ -345,7 +359,7 @@ impl HttpProxy {
             return self.close_h1_client(cx, key, None);
         }
 
-        if delivery.last_progress.after(self.settings.tunnel_timeout) <= now {
+        if delivery.last_progress.after(self.profiles.of(&client.peer).tunnel_timeout) <= now {
             self.observers.errors.add(ProxyError::SlowReader);
             return self.close_h1_client(cx, key, None);
         }
@@ -355,6 +369,23 @@ impl HttpProxy {
             cx.driver.resume(key);
         }
         client.set_timer(&mut self.io, relay_end::next_drain_check(delivery, now));
+    }
+
+    /// Resets both connections of a tunnel. Returns `false` if the exchange is none.
+    pub(crate) fn reset_tunnel<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        id: ExchangeId,
+        error: ProxyError,
+    ) -> bool {
+        let is_switched = |it: &Tunnel<'_>| it.client.stage == Stage::Tunnel(id);
+        let Some(tunnel) = self.tunnel(id).filter(is_switched) else { return false };
+        tunnel.client.close.needs_reset = true;
+        tunnel.backend.needs_reset = true;
+
+        let client = tunnel.client.key;
+        self.close_h1_client(cx, client, Some(error));
+        true
     }
 
     pub(super) fn finish_tunnel<D: Driver>(&mut self, cx: &mut Context<'_, D>, id: ExchangeId) {

@@ -6,7 +6,7 @@ use driver::{ConnKey, Driver};
 use http_codec::Version;
 use http_codec::h2::{Event, Role, StreamId};
 
-use super::{Codec, Conn, Side};
+use super::{Conn, Side, new_codec};
 use crate::Context;
 use crate::HttpProxy;
 use crate::error::ProxyError;
@@ -27,12 +27,8 @@ impl HttpProxy {
         input: Located<'_>,
     ) {
         let mut out = Output::default();
-        let codec = Codec::with_limits(
-            Role::Server,
-            self.limits.head_bytes,
-            &self.terms.http2,
-            out.prepare(key, &mut self.io),
-        );
+        let codec =
+            new_codec(Role::Server, self.profiles.of(&peer), out.prepare(key, &mut self.io));
         let side = Side::Client { peer, goaway_deadline: None, uploads: UploadProgress::default() };
         self.h2.table.put(Conn::new(key, codec, side, out, self.now.mono));
         self.read_frames(cx, key, input);
@@ -103,13 +99,13 @@ impl HttpProxy {
         }
     }
 
-    /// Begins the graceful shutdown of all client connections.
-    pub(crate) fn shut_down_h2_clients(&mut self) {
+    /// Begins the graceful shutdown of the selected client connections.
+    pub(crate) fn shut_down_h2_clients(&mut self, is_selected: impl Fn(&Peer) -> bool) {
         let open = self
             .h2
             .table
             .iter()
-            .filter(|it| matches!(it.side, Side::Client { goaway_deadline: None, .. }));
+            .filter(|it| matches!(&it.side, Side::Client { goaway_deadline: None, peer, .. } if is_selected(peer)));
         for key in open.map(|conn| conn.key).collect::<Vec<_>>() {
             self.shut_down_h2_client(key);
         }

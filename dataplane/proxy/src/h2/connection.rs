@@ -12,10 +12,6 @@ use crate::error::ProxyError;
 use crate::exchange::ExchangeId;
 use crate::input::Located;
 
-/// Number of unsent bytes at which a peer that does not read is disconnected. Only headers and
-/// acknowledgements can reach this limit, since the codec queues DATA separately.
-const MAX_UNSENT_BYTES: usize = 4 << 20;
-
 impl HttpProxy {
     pub(crate) fn h2_event<D: Driver>(&mut self, cx: &mut Context<'_, D>, event: Event) {
         let Some(conn) = event.conn().and_then(|key| self.h2.table.get(key)) else { return };
@@ -91,7 +87,7 @@ impl HttpProxy {
     ) -> Result<(), ConnectionError> {
         let mut at = 0;
         while let Some(conn) = self.h2.table.get(key).filter(|conn| conn.closing.is_none()) {
-            if conn.out.pending() > MAX_UNSENT_BYTES {
+            if conn.out.pending() > conn.profile(&self.profiles).max_unsent_bytes {
                 return Err(ConnectionError::Limit("unread output"));
             }
             let (codec, out) = conn.writer(&mut self.io, 0);
@@ -186,7 +182,7 @@ impl HttpProxy {
         } else if conn.closing.is_some() && conn.out.pending() == 0 {
             conn.out.send.linger(cx.driver, key);
         }
-        conn.arm(&mut self.io, &self.settings, now);
+        conn.arm(&mut self.io, &self.settings, &self.profiles, now);
     }
 
     /// Handles a client's EOF: cancels its requests and flushes the output written so far.

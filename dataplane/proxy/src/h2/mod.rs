@@ -21,6 +21,7 @@ use super::exchange::upload_credit::UploadProgress;
 use super::input::{BodyData, SPLICE_FROM_BYTES};
 use super::output::Output;
 use super::peer::Peer;
+use super::profile::Profile;
 use super::state::Io;
 
 const LOG_TARGET: &str = "dataplane::proxy::http2";
@@ -83,6 +84,14 @@ struct Closing {
     is_error: bool,
 }
 
+fn new_codec(role: h2::Role, profile: &Profile, out: &mut Vec<u8>) -> Codec {
+    let mut codec = Codec::with_limits(role, profile.head.head_bytes, &profile.http2, out);
+    if !profile.limits_floods {
+        codec.lift_flood_limits();
+    }
+    codec
+}
+
 impl Keyed for Conn {
     fn key(&self) -> ConnKey {
         self.key
@@ -130,6 +139,14 @@ impl Connections {
         len: usize,
     ) -> Option<(&mut Codec, &mut Vec<u8>)> {
         Some(self.table.get(key)?.writer(io, len))
+    }
+
+    /// The peers of all client connections.
+    pub(super) fn clients(&self) -> impl Iterator<Item = &Peer> {
+        self.table.iter().filter_map(|conn| match &conn.side {
+            Side::Client { peer, .. } => Some(&**peer),
+            Side::Backend(_) => None,
+        })
     }
 
     /// The request body bytes that a client has sent on all streams of its connection.
@@ -218,7 +235,9 @@ impl Connections {
 
     #[inline]
     pub(super) fn grant_credit(&mut self, io: &mut Io, key: ConnKey, stream: StreamId) {
+        let is_congested = io.is_congested();
         if let Some((codec, out)) = self.writer(io, key, 0) {
+            codec.pause_growth(is_congested);
             codec.grant_credit(out, stream);
         }
     }

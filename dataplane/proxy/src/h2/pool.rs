@@ -11,7 +11,7 @@ use driver::{ConnKey, Driver};
 use http_codec::h2::{ErrorCode, Role, StreamId};
 use http_codec::write::Scheme;
 
-use super::{Codec, Conn, Side};
+use super::{Conn, Side, new_codec};
 use crate::Context;
 use crate::HttpProxy;
 use crate::active_config::EndpointState;
@@ -168,8 +168,7 @@ impl HttpProxy {
         is_shared: bool,
     ) -> Result<ConnKey, ProxyError> {
         let (key, mut out) = self.dial_backend(cx, &target, preface)?;
-        let codec =
-            Codec::new(Role::Client, self.limits.head_bytes, out.prepare(key, &mut self.io));
+        let codec = new_codec(Role::Client, &self.profiles.members, out.prepare(key, &mut self.io));
         let backend = BackendSide {
             target,
             _endpoint: self.served.get().find(&target).map(|endpoint| endpoint.shared.clone()),

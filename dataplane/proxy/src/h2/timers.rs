@@ -11,6 +11,7 @@ use crate::Context;
 use crate::HttpProxy;
 use crate::error::ProxyError;
 use crate::exchange::FOREVER;
+use crate::profile::{Profile, Profiles};
 use crate::state::Io;
 use crate::timers::OUTPUT_CHECK_INTERVAL;
 
@@ -18,10 +19,17 @@ use crate::timers::OUTPUT_CHECK_INTERVAL;
 const SHRINK_AFTER: Nanos = Nanos::SECOND;
 
 impl Conn {
+    pub(super) fn profile<'a>(&self, profiles: &'a Profiles) -> &'a Profile {
+        match &self.side {
+            Side::Client { peer, .. } => profiles.of(peer),
+            Side::Backend(_) => &profiles.members,
+        }
+    }
+
     /// When the preface or a header block must be complete.
-    fn head_deadline(&self, settings: &ProxySettings) -> Option<Nanos> {
+    fn head_deadline(&self, settings: &ProxySettings, profile: &Profile) -> Option<Nanos> {
         let timeout = match self.side {
-            Side::Client { .. } => settings.head_timeout,
+            Side::Client { .. } => profile.head_timeout,
             Side::Backend(_) if self.codec.is_ready() => settings.response_timeout,
             Side::Backend(_) => settings.connect_timeout,
         };
@@ -30,9 +38,9 @@ impl Conn {
 
     /// When to send the final GOAWAY, because the connection is idle or the client has not
     /// acknowledged the shutdown PING.
-    fn goaway_deadline(&self, settings: &ProxySettings) -> Option<Nanos> {
+    fn goaway_deadline(&self, settings: &ProxySettings, profile: &Profile) -> Option<Nanos> {
         let (timeout, announced) = match self.side {
-            Side::Client { goaway_deadline, .. } => (settings.idle_timeout, goaway_deadline),
+            Side::Client { goaway_deadline, .. } => (profile.idle_timeout, goaway_deadline),
             Side::Backend(_) => (settings.server_idle_timeout, None),
         };
         let idle = self.idle_since.map(|since| since.after(timeout));
@@ -41,15 +49,22 @@ impl Conn {
 
     /// Arms the connection's timer, or makes it fire earlier. Never postpones it, so that constant
     /// activity cannot delay the check for stalled streams.
-    pub(super) fn arm(&mut self, io: &mut Io, settings: &ProxySettings, now: Nanos) {
+    pub(super) fn arm(
+        &mut self,
+        io: &mut Io,
+        settings: &ProxySettings,
+        profiles: &Profiles,
+        now: Nanos,
+    ) {
+        let profile = self.profile(profiles);
         let needs_polling = self.closing.is_some()
             || self.codec.queued() > 0
             || self.out.pending() > 0
             || self.codec.is_discarding();
         let deadlines = [
             needs_polling.then(|| now.after(OUTPUT_CHECK_INTERVAL)),
-            self.head_deadline(settings).filter(|_| self.closing.is_none()),
-            self.goaway_deadline(settings),
+            self.head_deadline(settings, profile).filter(|_| self.closing.is_none()),
+            self.goaway_deadline(settings, profile),
             self.idle_since.map(|since| since.after(SHRINK_AFTER)).filter(|at| *at > now),
             Some(self.timer.at()).filter(|at| *at > now),
         ];
@@ -60,7 +75,7 @@ impl Conn {
 
 impl HttpProxy {
     pub(crate) fn h2_timer_fired<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
-        let (now, settings) = (self.now.mono, self.settings);
+        let now = self.now.mono;
         let Some(conn) = self.h2.table.get(key) else { return };
         if !conn.timer.has_expired(&mut self.io.wheel, key, now) {
             return;
@@ -70,8 +85,9 @@ impl HttpProxy {
             let (codec, out) = conn.writer(&mut self.io, 0);
             codec.expire_discarded(out, now);
         }
+        let profile = conn.profile(&self.profiles);
         let last_read = conn.out.send.look(cx.driver, key, now);
-        let reads_nothing = last_read.after(settings.send_timeout) <= now;
+        let reads_nothing = last_read.after(profile.send_timeout) <= now;
         if let Some(Closing { since, is_error }) = conn.closing {
             // Closing while the peer still sends WINDOW_UPDATE would discard the last responses.
             let is_delivered = conn.out.pending() == 0 && cx.driver.unacknowledged(key) == 0;
@@ -84,12 +100,18 @@ impl HttpProxy {
                 key,
                 if is_client { ProxyError::SlowReader } else { ProxyError::ResponseTimeout },
             );
-        } else if conn.head_deadline(&settings).is_some_and(|deadline| deadline <= now) {
+        } else if conn
+            .head_deadline(&self.settings, profile)
+            .is_some_and(|deadline| deadline <= now)
+        {
             if !conn.codec.is_ready() && !is_client {
                 return self.close_h2(cx, key, ProxyError::ConnectTimeout);
             }
             return self.fail_h2(cx, key, ConnectionError::Limit("headTimeout"));
-        } else if conn.goaway_deadline(&settings).is_some_and(|deadline| deadline <= now) {
+        } else if conn
+            .goaway_deadline(&self.settings, profile)
+            .is_some_and(|deadline| deadline <= now)
+        {
             let (codec, out) = conn.writer(&mut self.io, 0);
             codec.shut_down(out);
             self.retire_h2_backend(key);
@@ -99,7 +121,7 @@ impl HttpProxy {
             self.reset_stalled_streams(cx, key);
         }
         if let Some(conn) = self.h2.table.get(key) {
-            conn.arm(&mut self.io, &settings, now);
+            conn.arm(&mut self.io, &self.settings, &self.profiles, now);
         }
     }
 
@@ -107,8 +129,8 @@ impl HttpProxy {
     /// stream is left, the connection closes, too.
     fn reset_stalled_streams<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         while let Some(conn) = self.h2.table.get(key)
-            && let Some((stream, exchange)) =
-                conn.codec.stalled_stream(self.now.mono, self.settings.send_timeout)
+            && let timeout = conn.profile(&self.profiles).send_timeout
+            && let Some((stream, exchange)) = conn.codec.stalled_stream(self.now.mono, timeout)
         {
             let (codec, out) = conn.writer(&mut self.io, 0);
             codec.reset(out, stream, ErrorCode::CANCEL);

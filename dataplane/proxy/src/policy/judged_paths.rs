@@ -46,6 +46,17 @@ pub(crate) struct JudgedPaths<'a> {
     pub(crate) headers: Forwarded<'a>,
 }
 
+/// A path, and all others to which a backend may resolve it.
+pub(crate) fn readings_of(path: &[u8]) -> Vec<Vec<u8>> {
+    let mut readings = vec![path.to_vec()];
+    for reading in Alias::of(path) {
+        let mut alias = Vec::new();
+        reading.write(path, &mut alias);
+        readings.push(alias);
+    }
+    readings
+}
+
 impl JudgedPath<'_> {
     /// Whether a policy of the rule judges this path.
     pub(crate) fn concerns(&self, access: &Access) -> bool {

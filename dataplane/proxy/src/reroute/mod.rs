@@ -219,7 +219,8 @@ impl HttpProxy {
     pub(super) fn take_planned_step<D: Driver>(&mut self, cx: &mut Context<'_, D>, id: ExchangeId) {
         let Some(exchange) = self.exchanges.get(id) else { return };
         self.io.buffers.fill(&mut exchange.routing.held_head);
-        let payload = match exchange.write_next_head(&self.limits, &mut self.scratch.fields) {
+        let limits = self.profiles.of(&exchange.peer).head;
+        let payload = match exchange.write_next_head(&limits, &mut self.scratch.fields) {
             Ok(payload) => payload,
             Err(error) => return self.respond_with_error(id, error),
         };

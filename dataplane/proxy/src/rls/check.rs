@@ -1,6 +1,4 @@
 //! Checks the descriptors of an `--rls` call in order, against the same buckets that routes use.
-//!
-//! A descriptor's first value names the limit, and the others are its key.
 
 use base::ids::ShardId;
 use base::time::Nanos;
@@ -9,6 +7,7 @@ use limit::managed::{Operation, Outcome, Waiter};
 use limit::{BucketName, Limiter, RemoteCheck, Tokens};
 use routing::config::LimitView;
 
+use super::matching::Matched;
 use super::messages::{
     Descriptor, DescriptorStatus, Duration, Header, OK, OVER_LIMIT, RateLimit, RateLimitRequest,
     RateLimitResponse,
@@ -95,31 +94,39 @@ impl DescriptorCheck<'_> {
         mut reply: Option<Result<LimitReply, ProxyError>>,
     ) -> Option<RateLimitResponse> {
         while let Some(descriptor) = call.next_descriptor() {
+            let domain = &call.request.domain;
+            let matched = self.served.match_descriptor(domain, &descriptor.entries);
+            let matched = matched.as_ref();
             let check = match reply.take() {
                 Some(reply) => reply.map(Check::Decided),
-                None => self.take_tokens(&mut buckets, id, descriptor, call.hits(descriptor)),
+                None => self.take_tokens(&mut buckets, id, matched, call.hits(descriptor)),
             };
-            let (status, retry_after) = match check {
-                Ok(Check::Decided(reply)) => {
+            let (status, retry_after) = match (check, matched) {
+                (Ok(Check::Decided(reply)), Some(matched)) => {
                     let is_probe = call.hits(descriptor) == 0 && !descriptor.is_negative_hits;
-                    let decided = self.descriptor_status(descriptor, reply, is_probe);
+                    let decided = self.descriptor_status(matched, reply, is_probe);
                     let result =
                         LimitResult::new(decided.0.code == OK, reply.is_dry_run_rejection());
                     if !is_probe && !reply.is_counted() {
-                        self.count_descriptor(descriptor, result);
+                        self.served.count_limit(matched.limit, self.shard, result);
                     }
                     decided
                 }
-                Ok(Check::Unknown) => self.unknown_descriptor(descriptor),
-                Ok(Check::Pending) => {
+                // The limit of a decision may have just been removed.
+                (Ok(Check::Unknown | Check::Decided(_)), _) => {
+                    self.unknown_descriptor(domain, descriptor)
+                }
+                (Ok(Check::Pending), _) => {
                     let routing = &mut self.exchange.routing;
                     (routing.wait, routing.rls_call) = (Some(Wait::LimitCheck), Some(call));
                     return None;
                 }
-                Err(error) => self.undecided_descriptor(error),
+                (Err(error), _) => self.undecided_descriptor(error),
             };
-            if status.code == OVER_LIMIT || call.response.overall_code == OVER_LIMIT {
-                self.charge_overdraft(buckets.limiter, descriptor, call.requested_hits(descriptor));
+            if let Some(matched) = matched
+                && (status.code == OVER_LIMIT || call.response.overall_code == OVER_LIMIT)
+            {
+                self.charge_overdraft(buckets.limiter, matched, call.requested_hits(descriptor));
             }
             call.add_status(status, retry_after);
         }
@@ -130,24 +137,15 @@ impl DescriptorCheck<'_> {
         Some(call.response)
     }
 
-    fn count_descriptor(&self, descriptor: &Descriptor, result: LimitResult) {
-        let served = self.served;
-        if let Some(id) =
-            descriptor.entries.first().and_then(|it| served.config.limit_named(&it.value))
-        {
-            served.count_limit(id, self.shard, result);
-        }
-    }
-
     /// Charges the hits of a rejected descriptor anyway, if there are several and the rate limit
     /// may go into debt. Envoy sends several hits to account for the cost of a response that it has
     /// already delivered.
-    fn charge_overdraft(&self, limiter: &mut Limiter, descriptor: &Descriptor, hits: u64) {
+    fn charge_overdraft(&self, limiter: &mut Limiter, matched: &Matched<'_>, hits: u64) {
         let served = self.served;
+        let limit = served.config.limit(matched.limit);
         if hits > 1
-            && let Some(limit) = limit_of(served, descriptor)
             && served.policies.managed(limit.name_bytes()).is_some_and(|rule| rule.has_overdraft)
-            && let Some(name) = bucket_of(served, limit, descriptor)
+            && let Some(name) = bucket_of(served, limit, matched)
         {
             limiter.submit(&name, Operation::Charge(cost_of(limit, hits)), Waiter::Nobody);
         }
@@ -157,12 +155,13 @@ impl DescriptorCheck<'_> {
         &mut self,
         buckets: &mut Buckets<'_>,
         id: ExchangeId,
-        descriptor: &Descriptor,
+        matched: Option<&Matched<'_>>,
         hits: u64,
     ) -> Result<Check, ProxyError> {
         let (served, now) = (self.served, self.now);
-        let Some(limit) = limit_of(served, descriptor) else { return Ok(Check::Unknown) };
-        let Some(name) = bucket_of(served, limit, descriptor) else { return Ok(Check::Unknown) };
+        let Some(matched) = matched else { return Ok(Check::Unknown) };
+        let limit = served.config.limit(matched.limit);
+        let Some(name) = bucket_of(served, limit, matched) else { return Ok(Check::Unknown) };
         let cost = cost_of(limit, hits);
         let take = Operation::Take { cost, lease: 0 };
         let outcome = if buckets.limiter.is_managed(&name) {
@@ -191,13 +190,11 @@ impl DescriptorCheck<'_> {
     /// check with zero hits takes no tokens, but is still rejected if none is left.
     fn descriptor_status(
         &mut self,
-        descriptor: &Descriptor,
+        matched: &Matched<'_>,
         reply: LimitReply,
         is_probe: bool,
     ) -> (DescriptorStatus, Option<u64>) {
-        let Some(limit) = limit_of(self.served, descriptor) else {
-            return self.unknown_descriptor(descriptor); // it has just been removed
-        };
+        let limit = self.served.config.limit(matched.limit);
         let (mut status, rate) = match reply {
             LimitReply::Shard(status) => (status, limit.tokens()),
             LimitReply::Managed(outcome) if outcome.is_enforced => match status_of(&outcome) {
@@ -233,33 +230,32 @@ impl DescriptorCheck<'_> {
     }
 
     #[cold]
-    fn unknown_descriptor(&mut self, descriptor: &Descriptor) -> (DescriptorStatus, Option<u64>) {
+    fn unknown_descriptor(
+        &mut self,
+        domain: &[u8],
+        descriptor: &Descriptor,
+    ) -> (DescriptorStatus, Option<u64>) {
         self.stats.rls_unknown.add(1);
-        if self.observers.may_warn(self.now) {
+        // In a domain with limits, a descriptor without one is how Envoy's users exempt a client.
+        if !self.served.descriptors.has_domain(domain) && self.observers.may_warn(self.now) {
             // The values are not logged, since they can be API keys.
             let values = descriptor.entries.len();
             tracing::warn!(
                 target: LOG_TARGET, values,
-                "--rls admits a descriptor that matches no limit; its first value must be the \
-                 name of a limit, and the others that limit's key"
+                "--rls admits a descriptor that matches no limit; give a limit the field descriptor, \
+                 or send a limit's name as the first value and its key as the others"
             );
         }
         unlimited()
     }
 }
 
-fn limit_of<'a>(served: &'a ActiveConfig, descriptor: &Descriptor) -> Option<LimitView<'a>> {
-    let (name, key) = descriptor.entries.split_first()?;
-    let limit = served.config.limit(served.config.limit_named(&name.value)?);
-    [0, key.len()].contains(&limit.keys().len()).then_some(limit)
-}
-
 fn bucket_of(
     served: &ActiveConfig,
     limit: LimitView<'_>,
-    descriptor: &Descriptor,
+    matched: &Matched<'_>,
 ) -> Option<Vec<u8>> {
-    let key = descriptor.entries[1..].iter().map(|it| String::from_utf8_lossy(&it.value).into());
+    let key = matched.key.iter().map(|value| String::from_utf8_lossy(value).into());
     served.bucket_name(limit.name(), &key.collect::<Vec<_>>())
 }
 

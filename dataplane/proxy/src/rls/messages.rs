@@ -8,6 +8,8 @@ const PREFIX_BYTES: usize = 5;
 
 #[derive(Message)]
 pub(super) struct RateLimitRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub(super) domain: Vec<u8>,
     #[prost(message, repeated, tag = "2")]
     pub(super) descriptors: Vec<Descriptor>,
     /// The number of hits; 0 means 1.
@@ -30,6 +32,8 @@ pub(super) struct Descriptor {
 
 #[derive(Message)]
 pub(super) struct Entry {
+    #[prost(bytes = "vec", tag = "1")]
+    pub(super) key: Vec<u8>,
     /// The entry's value. The protobuf declares a string, but it can be any header value.
     #[prost(bytes = "vec", tag = "2")]
     pub(super) value: Vec<u8>,

@@ -4,6 +4,7 @@
 //! takes the tokens for its descriptors.
 
 mod check;
+mod matching;
 mod messages;
 
 use base::time::Nanos;
@@ -13,6 +14,7 @@ use prost::Message;
 
 use self::check::DescriptorCheck;
 pub(super) use self::check::RlsCall;
+pub(super) use self::matching::DescriptorTree;
 use self::messages::{HealthCheckRequest, HealthCheckResponse, RateLimitRequest};
 use super::HttpProxy;
 use super::error::ProxyError;

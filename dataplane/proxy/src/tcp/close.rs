@@ -35,11 +35,39 @@ impl TcpProxy {
             return self.propagate_reset(cx, relay, side);
         }
         if relay.is_over() {
-            return self.close(cx, relay, CloseReason::Done);
+            return self.close_when_delivered(cx, relay);
         }
         if connected {
             self.restart_idle_timer(&mut relay);
         }
+        self.relays.put(relay);
+    }
+
+    /// Closes a relay in which both sides have ended, once they have acknowledged all data. After a
+    /// close, the kernel would give up on a paused reader within minutes.
+    pub(super) fn close_when_delivered<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        mut relay: Box<Relay>,
+    ) {
+        if relay.client.received.max(relay.server.received) <= relay_end::MIN_WINDOW_BYTES {
+            return self.close(cx, relay, CloseReason::Done);
+        }
+
+        let now = self.now.mono;
+        let delivery = relay.poll_delivery(cx.driver, now);
+        if delivery.is_complete() {
+            return self.close(cx, relay, CloseReason::Done);
+        }
+        if delivery.last_progress.after(self.tunnel_timeout(&relay)) <= now {
+            return self.reset(cx, relay, CloseReason::Idle);
+        }
+        if let Some(side) = self.dead_peer(cx.driver, &relay) {
+            return self.reset(cx, relay, side.reset());
+        }
+
+        let check = relay_end::next_drain_check(delivery, now);
+        relay.alarm.set(&mut self.wheel, relay.client.key, check);
         self.relays.put(relay);
     }
 
@@ -111,7 +139,7 @@ impl TcpProxy {
         }
 
         let delivery = to.out.poll_delivery(cx.driver, to.key, now);
-        let deadline = delivery.last_progress.after(self.served.get().settings.tunnel_timeout);
+        let deadline = delivery.last_progress.after(self.tunnel_timeout(&relay));
         if delivery.is_complete() || deadline <= now || self.dead_peer(cx.driver, &relay).is_some()
         {
             return self.reset(cx, relay, broken.reset());
@@ -157,10 +185,13 @@ impl TcpProxy {
         if relay.has_server && !relay.is_connected {
             return self.connect_failed(cx, relay, CloseReason::ConnectTimeout);
         }
+        if relay.is_over() {
+            return self.close_when_delivered(cx, relay);
+        }
 
         let now = self.now.mono;
         let delivery = relay.poll_delivery(cx.driver, now);
-        let timeouts = relay.idle_timeouts(self.served.get().settings.tunnel_timeout);
+        let timeouts = relay.idle_timeouts(self.tunnel_timeout(&relay));
         let mut deadline = timeouts.deadline(delivery);
         if deadline <= now {
             return self.reset(cx, relay, CloseReason::Idle);

@@ -54,6 +54,7 @@ impl TcpProxy {
         let mut relay = Box::new(Relay::new(key, &accepted, self.now.mono));
         relay.is_inbound = self.served.get().direction(number) == Some(Direction::Inbound);
         relay.is_mesh = !is_passthrough && self.served.get().role(number).is_some();
+        relay.is_member = self.served.get().has_members(number, listener.tls.is_some());
         if listener.tls.is_none() {
             return self.find_server(cx, relay, &accepted, peeked_name.as_deref());
         }

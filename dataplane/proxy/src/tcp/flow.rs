@@ -8,10 +8,9 @@
 use driver::{ConnKey, Driver, Payload, RecvBuffer};
 
 use super::TcpProxy;
-use super::relay::{CloseReason, End, Relay, Side};
+use super::relay::{End, Relay, Side};
 use crate::Context;
 use crate::buffers::LARGE_BUFFER_BYTES;
-use crate::credit_of;
 use crate::input::SPLICE_FROM_BYTES;
 
 impl TcpProxy {
@@ -38,7 +37,7 @@ impl TcpProxy {
         let now = self.now.mono;
         relay.last_input = now;
 
-        let deadline = now.after(self.served.get().settings.tunnel_timeout);
+        let deadline = now.after(self.tunnel_timeout(relay));
         let check = crate::dead_peers::next_check(relay.alarm.at(), now);
         relay.alarm.set(&mut self.wheel, relay.client.key, check.min(deadline));
     }
@@ -62,8 +61,12 @@ impl TcpProxy {
         } else if let Some(received) = relay.request_received.take() {
             self.batching.note_response(self.now.mono.since(received), false);
         }
-        let credit = credit_of(self.pending);
+        let read_ahead = self.served.get().profiles.read_ahead;
+        let credit = read_ahead.credit(self.pending);
         let (from, to) = relay.sides(side);
+        if read_ahead.must_pace(len, self.stats.connections.get() as usize) {
+            from.path.pace(cx.driver, from.key);
+        }
         from.received += len as u64;
         if to.send_failed {
             return self.relays.put(relay);
@@ -156,11 +159,12 @@ impl TcpProxy {
                 return self.reset_when_drained(cx, relay, breaker);
             }
             if relay.is_over() {
-                return self.close(cx, relay, CloseReason::Done);
+                return self.close_when_delivered(cx, relay);
             }
         }
         let (_, other) = relay.sides(side);
-        if pending <= credit_of(self.pending) / 2 && other.paused {
+        let credit = self.served.get().profiles.read_ahead.credit(self.pending);
+        if pending <= credit / 2 && other.paused {
             other.paused = false;
             if !other.ended {
                 cx.driver.resume(other.key);

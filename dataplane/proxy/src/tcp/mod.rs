@@ -158,6 +158,10 @@ impl TcpProxy {
         self.due = due;
     }
 
+    fn tunnel_timeout(&self, relay: &Relay) -> Nanos {
+        self.served.get().profiles.select(relay.is_member).tunnel_timeout
+    }
+
     /// Sets the relay's timer to fire after the duration `span`.
     fn alarm(&mut self, relay: &mut Relay, span: Nanos) {
         let (key, at) = (relay.client.key, self.now.mono.after(span));

@@ -47,6 +47,8 @@ pub(super) struct Relay {
     pub(super) is_inbound: bool,
     /// Whether that listener belonged to a sidecar or a mesh gateway.
     pub(super) is_mesh: bool,
+    /// Whether the client gets the profile of a mesh member.
+    pub(super) is_member: bool,
     pub(super) client_ip: IpAddr,
     /// Whether `server` holds a connection, which may still be connecting.
     pub(super) has_server: bool,
@@ -198,6 +200,7 @@ impl Relay {
             listener: accepted.listener,
             is_inbound: false,
             is_mesh: false,
+            is_member: false,
             client_ip: accepted.client.ip().to_canonical(),
             has_server: false,
             is_connected: false,

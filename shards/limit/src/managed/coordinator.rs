@@ -7,6 +7,7 @@
 mod admission;
 mod backup;
 mod decisions;
+mod delegated;
 mod exchange;
 mod inbox;
 mod passes;

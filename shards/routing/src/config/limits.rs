@@ -68,6 +68,38 @@ pub struct Sharing {
     pub give_up_after_ns: u64,
 }
 
+/// The processes that apply a rate limit to requests, according to the targets of its policy.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Enforcers {
+    /// The policy targets no Service.
+    #[default]
+    Nodes,
+    /// The policy targets only Services.
+    Sidecars,
+    /// The policy targets Services, and routes or Gateways.
+    Both,
+}
+
+/// The descriptors of Envoy's rate limit service that a limit counts (`descriptor`).
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq, Hash)]
+pub struct DescriptorMatch {
+    /// The domain of the call.
+    pub domain: String,
+    /// One match for each entry of the descriptor, in their order.
+    pub entries: Vec<EntryMatch>,
+}
+
+/// The match for one entry of a descriptor.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq, Hash)]
+pub struct EntryMatch {
+    /// The entry's key.
+    pub key: String,
+    /// The entry's value. With `None`, each value has its own bucket.
+    pub value: Option<String>,
+    /// Values that do not match.
+    pub except: Vec<String>,
+}
+
 /// Options of a rate limit. The default is a plain token bucket on each node.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct LimitOptions {
@@ -91,6 +123,10 @@ pub struct LimitOptions {
     pub sharing: Option<Sharing>,
     /// Which requests the limit counts, and what they cost.
     pub plan: Plan,
+    /// The processes that apply the limit to requests.
+    pub enforcers: Enforcers,
+    /// The descriptors that the limit counts, instead of those that begin with its name.
+    pub descriptor: Option<DescriptorMatch>,
 }
 
 /// The conditions and costs of a rate limit that depend on the request or its response.

@@ -44,7 +44,7 @@ pub use build::{BuildError, MAX_CANDIDATES};
 pub use compiled::{CompiledConfig, InvalidConfig};
 pub use framing::{FRAMING_HEADERS, is_framing_header};
 pub use path::{MAX_PATH, MAX_SEGMENTS, RoutePathError, route_path};
-pub use proxy_settings::ProxySettings;
+pub use proxy_settings::{ProxySettings, SidecarSettings};
 pub use read::{BackendView, HealthCheckView, KeyPart, LimitView, RuleView, Timeouts};
 pub use route_rows::RouteRow;
 pub use tables::{Announcement, ArchivedConfig, Balance, ConnectionReuse, Protocol};

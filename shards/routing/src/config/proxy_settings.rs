@@ -33,6 +33,55 @@ pub struct ProxySettings {
     pub server_timing: bool,
     /// Whether HTTPS listeners also serve HTTP/3 (`listen ... quic`).
     pub http3: bool,
+    /// The limits of sidecars, which follow no other field but `max_head_bytes`.
+    pub sidecars: SidecarSettings,
+}
+
+/// The field `sidecars` of the ProxySettings. The proxy's profile decides the values that are `None`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SidecarSettings {
+    /// See [`ProxySettings::head_timeout`].
+    pub head_timeout: Option<Nanos>,
+    /// See [`ProxySettings::body_timeout`].
+    pub body_timeout: Option<Nanos>,
+    /// See [`ProxySettings::idle_timeout`].
+    pub idle_timeout: Option<Nanos>,
+    /// See [`ProxySettings::send_timeout`].
+    pub send_timeout: Option<Nanos>,
+    /// How long a half-closed HTTP/1 client waits for a silent backend.
+    pub half_closed_timeout: Option<Nanos>,
+    /// See [`ProxySettings::tunnel_timeout`].
+    pub tunnel_timeout: Option<Nanos>,
+    /// See [`ProxySettings::connect_timeout`].
+    pub connect_timeout: Option<Nanos>,
+    /// See [`ProxySettings::response_timeout`].
+    pub response_timeout: Option<Nanos>,
+    /// See [`ProxySettings::server_idle_timeout`].
+    pub server_idle_timeout: Option<Nanos>,
+    /// Maximum number of open streams of one HTTP/2 connection.
+    pub max_streams: Option<u32>,
+    /// Maximum number of header lines of a request or response.
+    pub max_headers: Option<u32>,
+}
+
+impl SidecarSettings {
+    /// The highest `max_streams`. The window of a connection must hold those of all its streams.
+    pub const MAX_STREAMS: u32 = 16_000;
+
+    /// The timeouts, each with the name of its field in the document.
+    pub fn timeouts(&mut self) -> [(&'static str, &mut Option<Nanos>); 9] {
+        [
+            ("headTimeout", &mut self.head_timeout),
+            ("bodyTimeout", &mut self.body_timeout),
+            ("keepAliveTimeout", &mut self.idle_timeout),
+            ("sendTimeout", &mut self.send_timeout),
+            ("halfClosedTimeout", &mut self.half_closed_timeout),
+            ("tunnelTimeout", &mut self.tunnel_timeout),
+            ("connectTimeout", &mut self.connect_timeout),
+            ("responseTimeout", &mut self.response_timeout),
+            ("backendKeepAliveTimeout", &mut self.server_idle_timeout),
+        ]
+    }
 }
 
 impl Default for ProxySettings {
@@ -51,6 +100,7 @@ impl Default for ProxySettings {
             max_body_bytes: u64::MAX,
             server_timing: false,
             http3: false,
+            sidecars: SidecarSettings::default(),
         }
     }
 }

@@ -505,6 +505,19 @@ impl<'a> LimitView<'a> {
         rkyv::deserialize::<_, rkyv::rancor::Error>(&self.row.options).unwrap_or_default()
     }
 
+    /// The processes that apply the limit to requests.
+    #[must_use]
+    pub fn enforcers(self) -> super::limits::Enforcers {
+        rkyv::deserialize::<_, rkyv::rancor::Error>(&self.row.options.enforcers).unwrap_or_default()
+    }
+
+    /// The descriptors of Envoy that the limit counts. This allocates.
+    #[must_use]
+    pub fn descriptor(self) -> Option<super::limits::DescriptorMatch> {
+        rkyv::deserialize::<_, rkyv::rancor::Error>(&self.row.options.descriptor)
+            .unwrap_or_default()
+    }
+
     /// The limit's conditions and costs. This allocates.
     #[must_use]
     pub fn plan(self) -> super::limits::Plan {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use controlplane::admin::limits::Guarantee;
 use limit::managed::{LEASE_TIME, REPORT_INTERVAL};
 use limit::{Algorithm, LimitRule, Scope};
+use routing::config::limits::Enforcers;
 use shards::time::Nanos;
 
 fn period(rule: &LimitRule) -> String {
@@ -92,6 +93,49 @@ pub(super) fn of(rule: &LimitRule, nodes: u64, round_trip: Nanos) -> Guarantee {
     };
     let summary = format!("{}: {algorithm}, {numbers}, {scope}, {nodes} node(s)", rule.name);
     Guarantee { summary, normal, node_loss, partition, notes: notes(rule, round_trip) }
+}
+
+/// Corrects the guarantee of a limit whose policy targets a Service.
+pub(super) fn extend_to_sidecars(
+    guarantee: &mut Guarantee,
+    rule: &LimitRule,
+    enforcers: Enforcers,
+) {
+    if enforcers == Enforcers::Nodes {
+        return;
+    }
+
+    if rule.scope != Scope::Node {
+        let alone = match rule.is_durable() {
+            true => {
+                "admits what it last saw left of a key's quota, and reports that later unless its process is replaced first"
+            }
+            false => "counts the whole limit by itself",
+        };
+        for bound in [&mut guarantee.node_loss, &mut guarantee.partition] {
+            bound.push_str(&format!("; an instance that reaches no node {alone}"));
+        }
+        return;
+    }
+
+    let each = bound(rule, 1, if rule.is_managed() { LEASE_TIME } else { Nanos(0) });
+    let counters = match enforcers {
+        Enforcers::Both => "each instance and each node",
+        _ => "each instance",
+    };
+    guarantee.summary.push_str(", counted by sidecars");
+    guarantee.normal = format!("{each} on {counters}; the total grows with their number");
+    guarantee.partition = format!("the same, since {counters} counts alone");
+
+    if enforcers == Enforcers::Sidecars {
+        guarantee.node_loss = "the same".into();
+    }
+    guarantee.notes.push(match rule.is_durable() {
+        true => {
+            "A sidecar that restarts loses a second of usage, or all without --data-dir.".into()
+        }
+        false => "A sidecar that restarts loses its buckets.".into(),
+    });
 }
 
 fn notes(rule: &LimitRule, round_trip: Nanos) -> Vec<String> {

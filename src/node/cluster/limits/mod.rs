@@ -12,16 +12,17 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use controlplane::admin::limits::{
-    BucketAction, BucketRequest, BucketStatus, Guarantee, LimitError, Limits, RejectedBucket,
-    RejectedBuckets,
+    BucketAction, BucketRequest, BucketStatus, CountedBy, Guarantee, LimitError, Limits,
+    RejectedBucket, RejectedBuckets,
 };
 use dataplane::limits::{Command, LimitService};
 use dataplane::publish::Publisher;
 use driver::Waker;
 use driver::peer::PeerDirectory;
 use limit::managed::Operation;
-use limit::{Algorithm, MAX_BUCKET_NAME_BYTES, Verdict};
+use limit::{Algorithm, MAX_BUCKET_NAME_BYTES, Scope, Verdict};
 use proxy::ActiveConfig;
+use routing::config::limits::Enforcers;
 use shards::partition::Partition;
 use shards::slot::slot_of;
 use shards::time::Nanos;
@@ -134,6 +135,11 @@ impl Limits for NodeLimits {
             retry_after_ms,
             reset_after_ms: millis(outcome.reset_after),
             ticket: (has_slots && outcome.ticket != 0).then(|| outcome.ticket.to_string()),
+            counted_by: match self.config.subscribe().get().limit_enforcers(limit) {
+                Enforcers::Sidecars if rule.scope == Scope::Node => Some(CountedBy::Sidecars),
+                Enforcers::Both if rule.scope == Scope::Node => Some(CountedBy::NodesAndSidecars),
+                _ => None,
+            },
         })
     }
 
@@ -161,6 +167,8 @@ impl Limits for NodeLimits {
         let rule = policies.rule(limit.as_bytes()).ok_or_else(|| unknown(limit))?;
         let nodes = self.directory.subscribe().get().members.len().max(1) as u64;
         let mut guarantee = guarantee::of(rule, nodes, self.service.round_trip());
+        let enforcers = self.config.subscribe().get().limit_enforcers(limit);
+        guarantee::extend_to_sidecars(&mut guarantee, rule, enforcers);
         if rule.is_shared() {
             shared::extend(&mut guarantee, rule, |name| self.service.clusters().status(name));
         }

@@ -1,9 +1,69 @@
 //! The schema of ProxySettings: timeouts and size limits.
 
+use routing::config::SidecarSettings;
+
 use crate::resources::formats::DURATION;
 use crate::resources::schema::{Field, FieldType, Kind, optional, required, with_default};
 
 const SPAN: FieldType = FieldType::Text(&DURATION);
+
+static SIDECARS: &[Field] = &[
+    optional("headTimeout", SPAN, "Time to receive a request head; by default unlimited."),
+    optional(
+        "bodyTimeout",
+        SPAN,
+        "Time in which a client must send 5,000 bytes of a request body; by default unlimited.",
+    ),
+    optional(
+        "keepAliveTimeout",
+        SPAN,
+        "Time for which a client may be idle; by default unlimited.",
+    ),
+    optional(
+        "sendTimeout",
+        SPAN,
+        "Time for which a client may read nothing of a response; by default unlimited.",
+    ),
+    optional(
+        "halfClosedTimeout",
+        SPAN,
+        "Time for which a half-closed HTTP/1 client waits for a silent program; by default unlimited.",
+    ),
+    optional(
+        "tunnelTimeout",
+        SPAN,
+        "Time for which an upgraded or TCP connection may make no progress; by default unlimited.",
+    ),
+    with_default(
+        "maxConcurrentStreams",
+        "10000",
+        FieldType::Whole { least: 1, max: SidecarSettings::MAX_STREAMS as u64 },
+        "Maximum number of open streams of an HTTP/2 connection.",
+    ),
+    with_default(
+        "maxHeaders",
+        "1000",
+        FieldType::Whole { least: 100, max: 10_000 },
+        "Maximum number of header lines of a request or response.",
+    ),
+    with_default(
+        "connectTimeout",
+        "5s",
+        SPAN,
+        "Time for connecting to a backend, for all callers.",
+    ),
+    optional(
+        "responseTimeout",
+        SPAN,
+        "Time for which a backend may be silent, for all callers; by default unlimited.",
+    ),
+    with_default(
+        "backendKeepAliveTimeout",
+        "60s",
+        SPAN,
+        "Time after which an idle connection to a backend is closed, for all callers.",
+    ),
+];
 
 static SPEC: &[Field] = &[
     with_default(
@@ -84,6 +144,12 @@ static SPEC: &[Field] = &[
         "Whether each HTTPS listener also serves HTTP/3 on its UDP port, as with --http3. A panic in \
          the QUIC library would end the node and its cache.",
     ).since(6),
+    optional(
+        "sidecars",
+        FieldType::Object(SIDECARS),
+        "Limits of sidecars for their own program and for callers with an identity. Of the other \
+         fields, sidecars follow only maxHeadSize.",
+    ).since(7),
 ];
 
 pub(super) static KIND: Kind = Kind {

@@ -95,6 +95,29 @@ static OVERRIDE: FieldType = FieldType::Object(&[
     optional("exempt", FieldType::Bool, "Admits all requests without counting them."),
 ]);
 
+static DESCRIPTOR_ENTRY: FieldType = FieldType::Object(&[
+    required("key", FieldType::Text(&ANY), "Key of the entry."),
+    optional(
+        "value",
+        FieldType::Text(&ANY),
+        "Value of the entry. Without it, each value has its own bucket.",
+    ),
+    optional(
+        "except",
+        FieldType::List { of: &FieldType::Text(&ANY), least: 1 },
+        "Without value: the values that do not match.",
+    ),
+]);
+
+static DESCRIPTOR: FieldType = FieldType::Object(&[
+    required("domain", FieldType::Text(&ANY), "The domain in Envoy's filter."),
+    required(
+        "entries",
+        FieldType::List { of: &DESCRIPTOR_ENTRY, least: 1 },
+        "All entries of the descriptor, in their order.",
+    ),
+]);
+
 static LIMIT_FIELDS: FieldType = FieldType::Object(&[
     required(
         "name",
@@ -216,6 +239,12 @@ static LIMIT_FIELDS: FieldType = FieldType::Object(&[
         FieldType::Bool,
         "Counts requests before their credentials are checked, so also those with wrong ones. The limit cannot use a consumer or a claim.",
     ).since(5),
+    optional(
+        "descriptor",
+        DESCRIPTOR,
+        "The descriptors that this limit counts in calls to --rls, instead of those that begin with its \
+         name. If several limits match, the first entry that has a value in only one of them decides.",
+    ).since(7),
 ]);
 
 pub(super) static KIND: Kind = Kind {

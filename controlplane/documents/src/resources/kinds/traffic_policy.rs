@@ -1,7 +1,9 @@
 //! The schema of TrafficPolicy: health checks, retries and circuit breaking for a Service.
 
 use crate::resources::formats::{CHECKED_HOST, CHECKED_PATH, DURATION, GRPC_SERVICE, KEY, NAME};
-use crate::resources::schema::{Field, FieldType, Kind, one_of, optional, required, with_default};
+use crate::resources::schema::{
+    Field, FieldType, Kind, PORT, one_of, optional, required, with_default,
+};
 
 static TARGET: FieldType = FieldType::Object(&[
     with_default(
@@ -36,6 +38,12 @@ static HEALTH_CHECK: &[Field] = &[
         FieldType::Text(&CHECKED_HOST),
         "Host header of the request; by default the address of the endpoint.",
     ),
+    optional(
+        "port",
+        PORT,
+        "The only port of the Service that gets this check. By default a node checks all ports, and a \
+         sidecar those whose protocol fits the type.",
+    ).since(7),
     with_default("interval", "5s", FieldType::Text(&DURATION), "Time between two checks."),
     with_default("timeout", "1s", FieldType::Text(&DURATION), "Time limit for a check."),
     with_default(

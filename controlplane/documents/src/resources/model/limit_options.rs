@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use routing::config::input::{Key, Limit};
 use routing::config::limits::{
-    Algorithm, Calendar, LimitOptions, Override, Plan, Scope, refill_rate,
+    Algorithm, Calendar, Enforcers, LimitOptions, Override, Plan, Scope, refill_rate,
 };
 
 use super::ModelReader;
@@ -91,6 +91,8 @@ pub(super) fn read(
         is_leased,
         sharing: None,
         plan: Plan::default(),
+        enforcers: Enforcers::default(),
+        descriptor: super::limit_descriptor::read(path, node, limit, reader),
     }
 }
 

@@ -19,6 +19,7 @@ mod job_pipeline;
 mod job_secrets;
 mod job_settings;
 mod keyspace;
+mod limit_descriptor;
 mod limit_options;
 mod limit_plan;
 mod limit_sharing;

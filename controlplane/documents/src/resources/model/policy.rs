@@ -4,7 +4,7 @@ use base::rate::{MAX_BUCKET_NAME_BYTES, MAX_TOKENS, RateError};
 use base::time::Nanos;
 use routing::config::input::{Key, Limit};
 
-use routing::config::limits::{Algorithm, LimitOptions, refill_rate};
+use routing::config::limits::{Algorithm, Enforcers, LimitOptions, refill_rate};
 
 use super::{ClusterRef, Id, ModelReader, RouteKind, ServiceRef, Spanned, mesh, named};
 use super::{limit_options, limit_plan, limit_sharing};
@@ -77,6 +77,14 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut ModelReader<'_>) -> Rat
     let names = list("limits").iter().enumerate().filter_map(name).collect();
     let services = mesh::service_refs(&id, document, "targetRefs", reader);
     let gateways = gateways(list("targetRefs"), reader);
+
+    let enforcers = match (services.is_empty(), targets.is_empty() && gateways.is_empty()) {
+        (true, _) => Enforcers::Nodes,
+        (false, true) => Enforcers::Sidecars,
+        (false, false) => Enforcers::Both,
+    };
+    limits.iter_mut().for_each(|limit| limit.options.enforcers = enforcers);
+
     RateLimitPolicy { id, targets, gateways, services, limits, clusters, names }
 }
 

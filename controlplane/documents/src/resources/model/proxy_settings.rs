@@ -1,7 +1,7 @@
 //! The parsed form of a ProxySettings document.
 
 use base::time::Nanos;
-use routing::config::ProxySettings;
+use routing::config::{ProxySettings, SidecarSettings};
 
 use super::filters::is_true;
 use super::{Diagnostic, Id, ModelReader, SourceLocation};
@@ -38,14 +38,7 @@ pub(super) fn read(
         ("backendKeepAliveTimeout", &mut settings.server_idle_timeout),
         ("tunnelTimeout", &mut settings.tunnel_timeout),
     ] {
-        let Some(node) = spec.get(field) else { continue };
-        match node.text().and_then(duration) {
-            Some(span) if span < SHORTEST => {
-                reader.error(node.at, format!("spec.{field}: expected at least 10ms"));
-            }
-            Some(span) => *place = span,
-            None => {} // already reported
-        }
+        *place = timeout("spec", spec, field, reader).unwrap_or(*place);
     }
     settings.body_timeout = (body_timeout > Nanos(0)).then_some(body_timeout);
 
@@ -67,5 +60,33 @@ pub(super) fn read(
     }
     settings.server_timing = is_true(spec, "serverTiming");
     settings.http3 = is_true(spec, "http3");
+    if let Some(node) = spec.get("sidecars") {
+        settings.sidecars = sidecars(node, reader);
+    }
     Some(settings)
+}
+
+fn sidecars(node: &Node, reader: &mut ModelReader<'_>) -> SidecarSettings {
+    let mut settings = SidecarSettings {
+        max_streams: reader.number(node, "maxConcurrentStreams").map(|it| it.value),
+        max_headers: reader.number(node, "maxHeaders").map(|it| it.value),
+        ..SidecarSettings::default()
+    };
+
+    for (field, place) in settings.timeouts() {
+        *place = timeout("spec.sidecars", node, field, reader);
+    }
+    settings
+}
+
+/// The timeout in a field of the object at `path`, unless it is missing or invalid.
+fn timeout(path: &str, object: &Node, field: &str, reader: &mut ModelReader<'_>) -> Option<Nanos> {
+    let node = object.get(field)?;
+    let span = duration(node.text()?)?; // the schema has reported a malformed one
+
+    if span < SHORTEST {
+        reader.error(node.at, format!("{path}.{field}: expected at least 10ms"));
+        return None;
+    }
+    Some(span)
 }

@@ -19,6 +19,8 @@ pub struct TrafficPolicy {
     pub targets: Vec<(String, Spanned<String>)>,
     /// Active health check of the endpoints.
     pub health_check: Option<HealthCheck>,
+    /// The only Service port that gets the health check, if the policy names one.
+    pub checked_port: Option<Spanned<u32>>,
     /// Maximum concurrent requests from this node to one Service port.
     pub max_requests: Option<u32>,
     /// Whether a further concurrency limit follows the latency.
@@ -75,6 +77,7 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut ModelReader<'_>) -> Tra
         failover,
         fault: part("faultInjection").map(|node| fault(node, reader)),
         health_check: part("healthCheck").map(|node| health_check(node, reader)),
+        checked_port: part("healthCheck").and_then(|node| reader.number(node, "port")),
         max_requests: max.map(|max| max.value),
         has_adaptive_limit: part("circuitBreaker")
             .is_some_and(|it| it.get("adaptiveConcurrency").is_some()),

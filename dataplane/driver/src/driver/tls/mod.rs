@@ -400,7 +400,9 @@ impl<D: Driver> Driver for Tls<D> {
     }
 
     fn set_receive_mode(&mut self, conn: ConnKey, mode: ReceiveMode) {
-        if !self.sessions.has(conn) {
+        // The other modes leave bytes for splicing, which records cannot use.
+        if matches!(mode, ReceiveMode::Buffers | ReceiveMode::Stepwise) || !self.sessions.has(conn)
+        {
             self.inner.set_receive_mode(conn, mode);
         }
     }

@@ -33,6 +33,11 @@ impl<T: Copy> Coordinator<T> {
         {
             self.output.admitted.push(name, cost.saturating_add(outcome.leased));
         }
+        if let Operation::Take { cost, .. } | Operation::Charge(cost) = operation
+            && is_admitted
+        {
+            self.report_to_delegate(name, cost.saturating_add(outcome.leased));
+        }
         outcome
     }
 

@@ -72,6 +72,9 @@ impl<T: Copy> Coordinator<T> {
     fn receive_response(&mut self, from: Peer, id: u64, outcome: Option<Outcome>, now: Now) {
         match (self.forwarded.take(from, id), outcome, from) {
             (Some(request), Some(outcome), _) => {
+                if from == Peer::Delegate {
+                    self.copy_delegated_level(&request.name, &outcome, now);
+                }
                 self.output.done.push(&request.name, (request.tag, outcome));
                 self.forwarded.recycle_name(request.name);
             }

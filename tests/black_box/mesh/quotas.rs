@@ -1,0 +1,69 @@
+//! Quotas in sidecars through restarts, and what the commands say about them.
+
+use std::net::SocketAddr;
+
+use rustix::process::Signal;
+use support::commands::{must, refused};
+use support::eventually;
+use support::http_client::HttpClient;
+use support::http_node::Folder;
+use support::sidecar::{LIMIT, Sidecar, service_token};
+
+use super::{apply_policy, await_status, cluster, instance, program};
+
+/// The window of this quota does not end during a test.
+pub(super) fn quota(scope: &str) -> String {
+    format!(
+        "limits: [{{name: quota, algorithm: slidingLog, rate: 5, period: 1000h, scope: {scope}}}]"
+    )
+}
+
+pub(super) fn admitted(address: SocketAddr, requests: usize) -> usize {
+    (0..requests).filter(|_| HttpClient::connect(address).get("/bytes/1").status == 200).count()
+}
+
+#[test]
+#[ignore = "ci: slow"]
+fn a_sidecar_continues_a_quota_of_the_cluster_and_reports_its_usage() {
+    let dir = Folder::new();
+    let node = cluster(&dir, "home", &[]);
+    let (_program, api) = instance(&node, "api", "");
+    let web = Sidecar::start(&node, "web", "--upstream 0=api");
+    apply_policy(&node, &api, "RateLimitPolicy", &quota("cluster"));
+    assert_eq!(admitted(web.upstream("api"), 2), 2);
+
+    node.signal(Signal::STOP);
+    let alone = admitted(web.upstream("api"), 6);
+    node.signal(Signal::CONT);
+    assert_eq!(alone, 3);
+
+    eventually("the node has the usage", 2 * LIMIT, || {
+        must(node.admin, &["limit", "get", "quota"]).contains("0 of 5 left")
+    });
+}
+
+#[test]
+#[ignore = "ci: slow"]
+fn a_quota_of_an_instance_survives_its_restart() {
+    let dir = Folder::new();
+    let node = cluster(&dir, "home", &[]);
+    let program = program();
+    let token = service_token(&node, "api");
+    let data_dir = dir.path("api");
+    let flags = format!("--port 80:{}/http --data-dir {}", program.addr.port(), data_dir.display());
+    let mut api = Sidecar::spawn(&token, &flags).ready();
+    let web = Sidecar::start(&node, "web", "--upstream 0=api");
+    apply_policy(&node, &api, "RateLimitPolicy", &quota("node"));
+    assert_eq!(admitted(web.upstream("api"), 3), 3);
+
+    assert!(must(node.admin, &["limit", "explain", "quota"]).contains("on each instance"));
+    for command in ["get", "reset"] {
+        assert!(refused(node.admin, &["limit", command, "quota"]).contains("its own sidecar"));
+    }
+
+    api.signal(Signal::TERM);
+    assert!(api.wait().success());
+    let _api = Sidecar::spawn(&token, &flags).ready();
+    await_status(web.upstream("api"), "/bytes/1", 200);
+    assert_eq!(admitted(web.upstream("api"), 5), 1);
+}

@@ -1,0 +1,116 @@
+//! `corelane upgrade` of sidecars.
+
+use std::process::Command;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process};
+use support::commands::{must, refused};
+use support::http_load::Load;
+use support::http_node::Folder;
+use support::http_server::Upstream;
+use support::sidecar::{Sidecar, instances, service_token};
+use support::upgrade::Installation;
+use support::{Node, http};
+
+use super::quotas::{admitted, quota};
+use super::{
+    apply_policy, await_status, cluster, echo_tunnel, echoes, instance, open_tunnel, program,
+};
+
+/// The process that serves after an upgrade. It is killed on drop.
+struct Successor(Pid);
+
+impl Successor {
+    #[track_caller]
+    fn of(sidecar: &Sidecar) -> Self {
+        let process: serde_json::Value =
+            serde_json::from_str(&http::get(sidecar.admin(), "/api/v1/process").2).expect("JSON");
+        let pid = process["pid"].as_i64().and_then(|pid| Pid::from_raw(pid as i32));
+        Self(pid.expect("a process ID"))
+    }
+}
+
+impl Drop for Successor {
+    fn drop(&mut self) {
+        let _ = kill_process(self.0, Signal::KILL);
+    }
+}
+
+#[track_caller]
+fn upgrade(sidecar: &Sidecar) -> Successor {
+    let output = must(sidecar.admin(), &["upgrade", "--keep-streams", "1h"]);
+    let pid = output.split_whitespace().nth(2).and_then(|pid| Pid::from_raw(pid.parse().ok()?));
+    Successor(pid.expect("a process ID"))
+}
+
+fn start_installed(installation: &Installation, node: &Node, flags: &str) -> Sidecar {
+    let command = Command::new(installation.program());
+    Sidecar::spawn_by(command, &service_token(node, "api"), flags).ready()
+}
+
+#[test]
+#[ignore = "ci: slow"]
+fn upgrades_of_both_sidecars_lose_no_request_and_no_stream() {
+    let dir = Folder::new();
+    let node = cluster(&dir, "home", &[]);
+    let program = Upstream::with(([127, 0, 0, 1], 0).into(), echo_tunnel);
+    let flags = format!("--port 80:{}/http --drain-timeout 1m", program.addr.port());
+    let mut api = Sidecar::start(&node, "api", &flags);
+    let mut web = Sidecar::start(&node, "web", "--upstream 0=api --drain-timeout 1m");
+    let mut tunnel = open_tunnel(web.upstream("api"));
+
+    let paths = ["/bytes/100", "/close/100"];
+    let load = Load::start(web.upstream("api"), 2, &paths, Duration::from_millis(10));
+    load.wait_for(10);
+    let successors = [upgrade(&api), upgrade(&web)];
+    load.wait_for(20);
+    load.stop().expect_no_failures(30);
+
+    assert!(echoes(&mut tunnel));
+    drop(tunnel);
+    assert!(api.wait().success() && web.wait().success());
+
+    await_status(web.upstream("api"), "/bytes/1", 200);
+    assert_eq!(instances(&node, "api"), ["ready"]);
+    drop(successors);
+}
+
+#[test]
+#[ignore = "ci: slow"]
+fn an_upgrade_keeps_quotas_and_needs_no_node() {
+    let dir = Folder::new();
+    let node = cluster(&dir, "home", &[]);
+    let (_program, mut api) = instance(&node, "api", "");
+    let web = Sidecar::start(&node, "web", "--upstream 0=api");
+    apply_policy(&node, &api, "RateLimitPolicy", &quota("node"));
+    assert_eq!(admitted(web.upstream("api"), 3), 3);
+
+    drop(node);
+    let _successor = upgrade(&api);
+    assert!(api.wait().success());
+    assert_eq!(admitted(web.upstream("api"), 5), 2);
+}
+
+#[test]
+#[ignore = "ci: slow"]
+fn a_broken_binary_leaves_the_sidecar_serving() {
+    let dir = Folder::new();
+    let node = cluster(&dir, "home", &[]);
+    let installation = Installation::new();
+    let program = program();
+    let flags = format!("--port 80:{}/http", program.addr.port());
+    let mut api = start_installed(&installation, &node, &flags);
+    let web = Sidecar::start(&node, "web", "--upstream 0=api");
+
+    installation.install_script("exit 7");
+    assert!(refused(api.admin(), &["upgrade"]).contains("the sidecar runs unchanged"));
+
+    // This one passes the check, and fails when it is started again.
+    installation
+        .install_script("[ -e \"$0.ran\" ] && exit 7; touch \"$0.ran\"; exec \"$REAL\" \"$@\"");
+    assert!(refused(api.admin(), &["upgrade"]).contains("the previous binary serves again"));
+    assert!(api.wait().success());
+
+    let _successor = Successor::of(&api);
+    await_status(web.upstream("api"), "/bytes/1", 200);
+}
