@@ -1,4 +1,5 @@
 //! `corelane convert`: the documents and flags that replace an nginx or Caddy configuration.
+//! `ratelimit` converts the files of Envoy's rate limit service, which have no sites.
 //!
 //! ```text
 //! nginx, caddy --> model: ordered rules for each port and host --> precedence --> documents
@@ -26,6 +27,7 @@ mod path_change;
 mod path_set;
 mod policies;
 mod precedence;
+mod ratelimit;
 mod received;
 mod regex;
 mod report;
@@ -42,6 +44,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, ValueEnum};
 
 use model::{AccessList, Matcher, Rule};
+pub use ratelimit::RatelimitError;
 pub use report::SyntaxError;
 use report::{Report, Unsupported, unsupported};
 
@@ -61,6 +64,8 @@ enum Server {
     Nginx,
     /// A Caddyfile.
     Caddy,
+    /// A domain file of Envoy's rate limit service (envoyproxy/ratelimit).
+    Ratelimit,
 }
 
 /// The result of a conversion.
@@ -84,6 +89,9 @@ pub enum ConvertError {
     /// The file defines no site.
     #[error("{}: there is no site to convert", .0.display())]
     NoSite(PathBuf),
+    /// Envoy's rate limit service would reject the file, or it has no limit.
+    #[error("{}: {}", .0.display(), .1)]
+    Ratelimit(PathBuf, RatelimitError),
 }
 
 /// Converts a file, and prints everything that was not converted to standard error.
@@ -97,6 +105,7 @@ pub fn run(ConvertOptions { server, file }: &ConvertOptions) -> Result<Conversio
     let mut converted = match server {
         Server::Nginx => nginx::convert(file, &text, &report),
         Server::Caddy => caddy::convert(file, &text, &report),
+        Server::Ratelimit => return ratelimit::run(file, &text),
     }?;
     converted.settle_trust(&report);
     converted.report_loops(&report);

@@ -39,10 +39,14 @@ fn start(driver: &str, backend: SocketAddr, dir: &Folder) -> (Node, SocketAddr) 
     let file = dir.write("a.yaml", &manifests(&[backend], "", POLICIES));
     let options = Options::driver(driver).arg("--shards").arg("3").arg("--rls=127.0.0.1:0");
     let node = Node::start_with(configured(options.arg("--limit-buckets=300"), &file));
+    let address = rls_address(&node);
+    (node, address)
+}
+
+fn rls_address(node: &Node) -> SocketAddr {
     let output = node.output();
     let address = output.lines().find_map(|line| line.strip_prefix("rls listening on "));
-    let address = address.expect("the address is announced").parse().expect("an address");
-    (node, address)
+    address.expect("the address is announced").parse().expect("an address")
 }
 
 fn get_as(client: &mut HttpClient, user: usize) -> Response {
@@ -69,6 +73,58 @@ fn envoy_and_routes_share_buckets(driver: &str) {
     }
     let count = |label| counter(&node, "corelane_rls_descriptors_total", &[label]);
     assert_eq!([count("result=\"ok\""), count("result=\"over_limit\"")], [16, 8]);
+}
+
+/// A file of Envoy's own service, for the descriptors that `http_peers::envoy` sends.
+const DOMAIN_FILE: &str = "\
+domain: test
+descriptors:
+- key: generic_key
+  value: per-user
+  descriptors:
+  - {key: user, rate_limit: {unit: year, requests_per_unit: 2}}
+  - {key: user, value: 'u:1', rate_limit: {unit: YEAR, requests_per_unit: 4}}
+  - {key: user, value: 'u:2', rate_limit: {unlimited: true}}
+  - {key: user, value: 'u:3', rate_limit: {unit: year, requests_per_unit: 1}, shadow_mode: true}
+  - {key: user, value: 'u:4', rate_limit: {unit: second, requests_per_unit: 0}}
+  - {key: user, value: 'u:5'}
+";
+
+fn convert_ratelimit(dir: &Folder, text: &str) -> std::process::Output {
+    let mut command = Command::new(support::node::binary());
+    command.args(["convert", "ratelimit"]).arg(dir.write("domain.yaml", text));
+    tools::run(&mut command, Duration::from_secs(60))
+}
+
+#[test]
+#[ignore = "ci: needs Envoy"]
+fn envoy_keeps_its_configuration_with_a_converted_file() {
+    let backend = Upstream::start();
+    let dir = Folder::new();
+    let converted = convert_ratelimit(&dir, DOMAIN_FILE);
+    assert!(converted.status.success() && converted.stderr.is_empty(), "{converted:?}");
+
+    let file = dir.write("a.yaml", &String::from_utf8_lossy(&converted.stdout));
+    let options = Options::default().arg("--shards").arg("4").arg("--rls=127.0.0.1:0");
+    let node = Node::start_with(configured(options, &file));
+    let envoy = http_peers::envoy(backend.addr, Some(rls_address(&node)));
+
+    let mut client = HttpClient::connect(envoy.addr);
+    let admitted = [0, 1, 2, 3, 4, 5, 6]
+        .map(|user| (0..5).filter(|_| get_as(&mut client, user).status == 200).count());
+    assert_eq!(admitted, [2, 4, 5, 5, 0, 5, 2]);
+}
+
+#[test]
+fn the_converter_reports_what_it_leaves_out() {
+    let more = "- {key: path, value: '/a*'}\n\
+        - {key: plan, rate_limit: {unit: hour, requests_per_unit: 1, replaces: [{name: a}]}}\n";
+    let converted = convert_ratelimit(&Folder::new(), &format!("{DOMAIN_FILE}{more}"));
+    let errors = String::from_utf8_lossy(&converted.stderr);
+
+    assert!(!converted.status.success() && !converted.stdout.is_empty());
+    assert!(errors.contains("descriptors[1].value: a wildcard"), "{errors}");
+    assert!(errors.contains("descriptors[2].rate_limit.replaces: not converted"), "{errors}");
 }
 
 fn calls_of_grpcio(driver: &str) {
