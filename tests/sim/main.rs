@@ -31,6 +31,7 @@ mod single_client;
 mod teardown;
 mod tls_clients;
 mod trace;
+mod transparency;
 mod world;
 
 use std::ops::Range;

@@ -31,6 +31,9 @@ pub const HTTP: ListenerId = ListenerId(1);
 /// The listener for Redis clients with TLS, in a node that has certificates.
 pub const RESP_TLS: ListenerId = ListenerId(2);
 pub const HTTPS: ListenerId = ListenerId(3);
+/// The listeners for relays, in a node whose first configured port is TCP.
+pub const TCP: ListenerId = ListenerId(4);
+pub const TCP_TLS: ListenerId = ListenerId(5);
 
 /// The scheduling state of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -146,6 +149,8 @@ impl Node {
             (HTTP, Listener::plain(http)),
             (RESP_TLS, uses_tls(resp, TlsProfile::Resp)),
             (HTTPS, uses_tls(http, TlsProfile::Listener(0))),
+            (TCP, Listener::plain(Service::Tcp(0))),
+            (TCP_TLS, uses_tls(Service::Tcp(0), TlsProfile::Listener(0))),
         ];
         let shard = |(n, control): (usize, &Arc<ShardHandle>)| {
             let mesh = ends.next().filter(|_| shards > 1);
