@@ -13,6 +13,12 @@ use crate::write::Scheme;
 /// queues, which bounds head-of-line blocking.
 const MAX_OUTPUT_BYTES: usize = 256 << 10;
 
+/// Queued bytes of a connection above which its queues grow only by what they need. Doubling would
+/// nearly double the memory of stalled streams.
+const TIGHT_QUEUES_FROM_BYTES: usize = 8 << 20;
+/// Smaller writes still double a queue, so that they do not each copy it.
+const TIGHT_QUEUES_MIN_STEP_BYTES: usize = 1 << 10;
+
 impl<T: Copy> Connection<T> {
     /// Whether the request head in `text` is within the peer's SETTINGS_MAX_HEADER_LIST_SIZE.
     #[inline]
@@ -67,6 +73,9 @@ impl<T: Copy> Connection<T> {
             data = &data[len..];
         }
         let send = &mut self.streams[index].send;
+        if self.queued > TIGHT_QUEUES_FROM_BYTES && data.len() >= TIGHT_QUEUES_MIN_STEP_BYTES {
+            send.queue.reserve_exact(data.len());
+        }
         send.queue.extend(data);
         self.queued += data.len();
         if end {
