@@ -13,6 +13,14 @@ use crate::write::Scheme;
 /// queues, which bounds head-of-line blocking.
 const MAX_OUTPUT_BYTES: usize = 256 << 10;
 
+/// Queued bytes of a connection above which a stream's queue gets [`STALLED_QUEUE_BYTES`] at once.
+/// Growing it in steps would fragment the heap, and doubling would pass that size by far.
+const CONGESTED_FROM_BYTES: usize = 8 << 20;
+/// What a stalled stream of a congested proxy holds: its source's initial window, and a little credit.
+const STALLED_QUEUE_BYTES: usize = 72 << 10;
+/// Size from which a write is taken for bulk data.
+const BULK_FROM_BYTES: usize = 1 << 10;
+
 impl<T: Copy> Connection<T> {
     /// Whether the request head in `text` is within the peer's SETTINGS_MAX_HEADER_LIST_SIZE.
     #[inline]
@@ -67,6 +75,9 @@ impl<T: Copy> Connection<T> {
             data = &data[len..];
         }
         let send = &mut self.streams[index].send;
+        if self.queued > CONGESTED_FROM_BYTES && data.len() >= BULK_FROM_BYTES {
+            send.queue.reserve_exact(STALLED_QUEUE_BYTES.saturating_sub(send.queue.len()));
+        }
         send.queue.extend(data);
         self.queued += data.len();
         if end {
