@@ -35,7 +35,7 @@ pub(super) async fn serve(listener: TcpListener, status: Arc<dyn SidecarStatus>,
     // `corelane upgrade` finds the process through this route, as with a node.
     let process = (
         [(header::CONTENT_TYPE, "application/json")],
-        serde_json::json!(crate::api::Process { pid: std::process::id() }).to_string(),
+        serde_json::json!({ "pid": std::process::id() }).to_string(),
     );
     let router = Router::new()
         .route("/healthz", get(async || "ok\n"))
