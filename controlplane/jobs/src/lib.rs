@@ -84,8 +84,8 @@ pub use scheduler::{
     BackfillPlan, BackfillRange, Counts, Effect, EndedRun, JobCursor, JobSearch, JobStatus,
     Lateness, Launch, Offer, ParameterError, PipelineStatus, PoolStatus, QueueMetrics,
     RequestError, Rerun, RestoredTasks, RunFilter, RunStatus, Scheduler, StepContext, TaskCounts,
-    TaskMetrics, TaskRestoreStep, UnknownJob, UnknownWorker, WorkerHello, WorkerStatus,
-    WorkspaceUse,
+    TaskMetrics, TaskRestoreError, TaskRestoreStep, UnknownJob, UnknownWorker, WorkerHello,
+    WorkerStatus, WorkspaceUse,
 };
 pub use secrets::SecretValues;
 pub use service::{JobService, Membership, ServiceOptions};
@@ -94,7 +94,7 @@ pub use state::{
     JobRuns, Part, Phase, PipelineRecord, Run, RunId, State, Wait, WorkerId,
 };
 pub use submissions::Submission;
-pub use tasks::backup::{ExportedTasks, RestoreProgress, TaskCursor};
+pub use tasks::backup::{Collisions, DamagedTasks, ExportedTasks, RestoreProgress, TaskCursor};
 pub use tasks::{
     InvalidTask, MAX_ID_BYTES, MAX_TASK_REQUEST_BYTES, MAX_TASKS_PER_REQUEST, NewTask, Rows,
     TaskChange, TaskError, TaskInput, Tasks, check_tasks,

@@ -64,6 +64,8 @@ pub struct JobHealth {
     pub failing_tasks: BTreeMap<String, String>,
     /// The jobs whose tasks are limited, since they have overloaded their handler.
     pub overloaded: BTreeMap<String, String>,
+    /// The jobs whose tasks fill the workers' slots, and do not end.
+    pub stuck: BTreeMap<String, String>,
     /// The jobs that have dropped a scheduled run for lack of capacity.
     pub dropped: BTreeMap<String, String>,
     /// The jobs that no worker can run.

@@ -152,13 +152,10 @@ fn add_cluster_routes(routes: Routes) -> Routes {
         .read("/api/v1/instances", "The instances of services.", &[], |control, _| {
             Ok(control.instances())
         })
-        .write(
-            "/api/v1/cluster/backup",
-            "All of the control state.",
-            Role::Admin,
-            |it, by, (): &()| it.backup(by),
-        )
-        .write("/api/v1/cluster/restore", "Begin with a backup.", Role::Admin, |it, by, request| {
+        .transfer("/api/v1/cluster/backup", "All of the control state.", |it, by, (): &()| {
+            it.backup(by)
+        })
+        .transfer("/api/v1/cluster/restore", "Begin with a backup.", |it, by, request| {
             it.restore(by, request)
         })
         // A route of its own, since an older node would ignore `dryRun` and restore the backup.

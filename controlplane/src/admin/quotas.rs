@@ -1,6 +1,5 @@
 //! The route that exports and imports the usage of quotas, for `cluster backup --all` and `restore --all`.
 
-use super::Role;
 use super::routes::Routes;
 pub use crate::cluster::quotas::{QuotaCursor, QuotaError, QuotaPage, QuotaStep, Quotas};
 pub use crate::service::QuotaRequest;
@@ -10,5 +9,5 @@ pub const QUOTAS: &str = "/api/v1/cluster/quotas";
 
 pub(super) fn add_routes(routes: Routes) -> Routes {
     let summary = "Export or import a page of the usage of quotas.";
-    routes.write(QUOTAS, summary, Role::Admin, |it, _, request| it.transfer_quotas(request))
+    routes.transfer(QUOTAS, summary, |it, _, request| it.transfer_quotas(request))
 }

@@ -31,6 +31,8 @@ type Control = State<Arc<ControlPlane>>;
 type Read<A> = fn(&Arc<ControlPlane>, &QueryPairs) -> Result<A, Refused>;
 /// Handler of a mutating request.
 type Write<R, A> = fn(&Arc<ControlPlane>, &Writer, &R) -> Result<A, WriteError>;
+/// Access check of a POST route.
+type Check = fn(&ControlPlane, &Visitor, Role) -> Result<(), Refused>;
 
 /// Builder of API routes and their OpenAPI document.
 pub(crate) struct Routes {
@@ -72,7 +74,20 @@ impl Routes {
         A: Serialize + JsonSchema + 'static,
     {
         self.describe::<R, A>(path, "post", summary, &[], role);
-        self.post(path, role, move |_| role, write)
+        self.post(path, check_writer, role, move |_| role, write)
+    }
+
+    /// Adds a POST route of a backup or a restore. It requires the role `admin`, and also works on a
+    /// node whose configuration is read-only.
+    pub(crate) fn transfer<R, A>(mut self, path: &str, summary: &str, write: Write<R, A>) -> Self
+    where
+        R: DeserializeOwned + JsonSchema + Send + 'static,
+        A: Serialize + JsonSchema + 'static,
+    {
+        self.describe::<R, A>(path, "post", summary, &[], Role::Admin);
+
+        let check: Check = |_, visitor, needed| check_role(visitor, needed);
+        self.post(path, check, Role::Admin, |_| Role::Admin, write)
     }
 
     /// Adds a POST route that changes documents. It requires the role `write`, or `read` for a dry
@@ -95,7 +110,7 @@ impl Routes {
             "Needs the role `write`, and with `dryRun` the role `read`.",
         );
         let role = move |request: &R| if is_dry_run(request) { Role::Read } else { Role::Write };
-        self.post(path, Role::Read, role, write)
+        self.post(path, check_writer, Role::Read, role, write)
     }
 
     /// Adds a POST route. The client must have the role `least` before the body is parsed, and then
@@ -103,6 +118,7 @@ impl Routes {
     fn post<R, A>(
         mut self,
         path: &str,
+        check: Check,
         least: Role,
         needed: impl Fn(&R) -> Role + Clone + Send + Sync + 'static,
         write: Write<R, A>,
@@ -114,13 +130,13 @@ impl Routes {
         let handler =
             move |State(control): Control, Extension(visitor): Extension<Visitor>, body: Bytes| {
                 response(move || {
-                    check_writer(&control, &visitor, least)?;
+                    check(&control, &visitor, least)?;
                     // Generated clients send nothing for an operation without a body.
                     let body: &[u8] = if body.is_empty() { b"null" } else { &body };
                     let request = serde_json::from_slice(body).map_err(|error| {
                         rejection(StatusCode::BAD_REQUEST, format!("the body: {error}"))
                     })?;
-                    check_writer(&control, &visitor, needed(&request))?;
+                    check(&control, &visitor, needed(&request))?;
                     let written = write(&control, &visitor.writer, &request).map_err(explained)?;
                     Ok(json_text(&written))
                 })
@@ -179,6 +195,10 @@ fn check_writer(control: &ControlPlane, visitor: &Visitor, needed: Role) -> Resu
     if let Some(reason) = control.read_only() {
         return Err(rejection(StatusCode::CONFLICT, reason.into()));
     }
+    check_role(visitor, needed)
+}
+
+fn check_role(visitor: &Visitor, needed: Role) -> Result<(), Refused> {
     match visitor.role {
         Some(role) if role >= needed => Ok(()),
         Some(role) => Err(rejection(StatusCode::FORBIDDEN, visitor.lacks(role, needed))),

@@ -1,6 +1,5 @@
 //! The routes that export and restore tasks, for `cluster backup --all` and `restore --all`.
 
-use super::Role;
 use super::routes::Routes;
 
 /// Path of the route that takes a [`jobs::TaskCursor`].
@@ -10,10 +9,10 @@ pub const RESTORE_TASKS: &str = "/api/v1/cluster/restore/tasks";
 
 pub(super) fn add_routes(routes: Routes) -> Routes {
     routes
-        .write(EXPORT_TASKS, "Export a page of the tasks.", Role::Admin, |it, by, cursor| {
+        .transfer(EXPORT_TASKS, "Export a page of the tasks.", |it, by, cursor| {
             it.export_tasks(by, cursor)
         })
-        .write(RESTORE_TASKS, "Restore the tasks of a backup.", Role::Admin, |it, by, step| {
+        .transfer(RESTORE_TASKS, "Restore the tasks of a backup.", |it, by, step| {
             it.restore_tasks(by, step)
         })
 }

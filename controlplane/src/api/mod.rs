@@ -103,7 +103,7 @@ pub struct Invitation {
 }
 
 /// Result of a write or of its dry run.
-#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Written {
     /// The current revision.

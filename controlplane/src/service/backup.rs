@@ -44,6 +44,9 @@ pub struct Backup {
     /// nodes suffice. By default such a cluster stays without one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) replicates: bool,
+    /// In a backup of `--all`: the cluster had no tasks, so that the backup needs no file for them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_no_tasks: bool,
 }
 
 /// A request to export or import the usage of quotas.
@@ -129,6 +132,7 @@ impl ControlPlane {
             paused: self.jobs.paused().map_err(unavailable)?,
             identity: self.identity_for_backup()?,
             replicates: false,
+            has_no_tasks: false,
         })
     }
 

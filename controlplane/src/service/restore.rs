@@ -56,6 +56,17 @@ impl ControlPlane {
         writer: &Writer,
         backup: &Backup,
     ) -> Result<Written, WriteError> {
+        if let Some(reason) = self.read_only() {
+            if backup.documents() > 0 {
+                return Err(WriteError::Refused(reason.into()));
+            }
+
+            // The node keeps its documents, so only pauses and fencing tokens are left to restore.
+            self.record_request(writer, "cluster restore");
+            self.jobs.restore(backup.at_ms, backup.paused.clone(), true).map_err(unavailable)?;
+            return Ok(Written::default());
+        }
+
         let identity = self.plan_identity(backup)?;
         let mut written = self.restore_with_jobs(writer, backup)?;
 
@@ -66,7 +77,7 @@ impl ControlPlane {
     /// Restores the documents and the paused jobs of a backup. Fencing tokens continue above all
     /// earlier ones.
     fn restore_with_jobs(&self, writer: &Writer, backup: &Backup) -> Result<Written, WriteError> {
-        if backup.state.documents().jobs().is_empty() {
+        if backup.state.documents().jobs().is_empty() && backup.paused.is_empty() {
             return self.restore_configuration(writer, backup);
         }
         let notify_scheduler =

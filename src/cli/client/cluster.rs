@@ -228,7 +228,8 @@ fn restore(options: &RestoreOptions) -> Result<(), String> {
     let select = |it: Backup| if options.new_identity { it.without_identity() } else { it };
 
     let backup = if *all {
-        let mut backup = FullBackup::read(file).map_err(|error| error.to_string())?;
+        let mut backup =
+            FullBackup::read(file, options.tasks).map_err(|error| error.to_string())?;
         backup.configuration = select(backup.configuration);
         if !options.dry_run {
             let scope = RestoreScope { replaces_keys: options.replace, has_tasks: options.tasks };

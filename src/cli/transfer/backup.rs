@@ -2,13 +2,14 @@
 //! the admin port, and users, functions and keys through the Redis port.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use atomic_file::stored_file::FileError;
 use clap::Args;
 use controlplane::Backup;
 use controlplane::api::{Client, ServerAddress, Status, Written};
+use jobs::{Collisions, JobList, RestoredTasks};
 use transfer::address::Address;
 use transfer::counts::keys as counted;
 use transfer::destination::Destination;
@@ -18,12 +19,15 @@ use transfer::{LeftOut, source, users};
 
 use super::address::{TlsFiles, parse_address};
 use super::backup_dir::{
-    BackupDirError, CONFIGURATION, KEYS, NewBackup, OptionalFiles, USERS, locate, verify,
+    BackupDirError, CONFIGURATION, KEYS, NewBackup, OptionalFiles, TASKS, USERS, locate, verify,
 };
 use super::export_to_file;
 use super::quotas::QuotaClient;
 use super::tasks::{self, TaskClient, TaskFile};
 use crate::stdout::print_text;
+
+const RESTORE: &str = "/api/v1/cluster/restore";
+const PREVIEW: &str = "/api/v1/cluster/restore/preview";
 
 /// How long a restore waits for the replica sets before it writes keys.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -38,10 +42,10 @@ pub(crate) struct CacheAccess {
     /// File with the password of the Redis port. Default: the node's --requirepass-file, if it is on this
     /// machine.
     #[arg(long, value_name = "FILE", requires = "all")]
-    password_file: Option<std::path::PathBuf>,
+    password_file: Option<PathBuf>,
     /// PEM file with the CAs that may sign the certificates of a rediss:// URL. Default: those of the system.
     #[arg(long, value_name = "FILE", requires = "resp")]
-    cacert: Option<std::path::PathBuf>,
+    cacert: Option<PathBuf>,
 }
 
 impl CacheAccess {
@@ -85,6 +89,17 @@ fn status_of(admin: &Client) -> Result<Status, String> {
     admin.get("/api/v1/status").map_err(|error| error.to_string())
 }
 
+/// The node's status with its token file, which a node with `--config` names only for its jobs.
+fn status_with_token(admin: &Client) -> Result<Status, String> {
+    let mut status = status_of(admin)?;
+
+    if status.token_file.is_none() {
+        let list = admin.get::<JobList>("/api/v1/jobs?limit=0").ok();
+        status.token_file = list.and_then(|list| list.token_file);
+    }
+    Ok(status)
+}
+
 /// Writes the configuration, quotas, tasks, users, functions and keys into a directory.
 ///
 /// # Errors
@@ -95,15 +110,13 @@ pub(crate) fn backup_all(
     admin: &Client,
     access: &CacheAccess,
 ) -> Result<(), String> {
-    let status = status_of(admin)?;
+    let status = status_with_token(admin)?;
     let cache = access.address(admin, &status)?;
     // A backup also works on a node that rejects changes, such as one with --config.
-    let configuration: Backup = admin
+    let mut configuration: Backup = admin
         .post_with(status.token_file.clone(), "/api/v1/cluster/backup", &())
         .map_err(|error| error.to_string())?;
     let new = NewBackup::create(directory)?;
-    let path = new.path(CONFIGURATION);
-    configuration.save(&path).map_err(|error| format!("{}: {error}", path.display()))?;
     let quotas = QuotaClient(admin, &status).export().map_err(|error| error.to_string())?;
     // Before the keys, so that a task which ends meanwhile is repeated, and its writes are not lost.
     let exported = TaskClient { admin, status: &status }.export();
@@ -113,6 +126,10 @@ pub(crate) fn backup_all(
         return Err(format!("{error}\nthe earlier backup has tasks; choose another directory"));
     }
     let tasks = exported.unwrap_or_default();
+
+    configuration.has_no_tasks = task_error.is_none() && tasks.is_empty();
+    let path = new.path(CONFIGURATION);
+    configuration.save(&path).map_err(|error| format!("{}: {error}", path.display()))?;
 
     let mut left_out = LeftOut::default();
     let keys = export_to_file(&new.path(KEYS), atomic_file::PRIVATE, &cache, &mut left_out)?;
@@ -196,17 +213,22 @@ pub(crate) enum FullBackupError {
     Configuration(#[from] FileError),
     #[error("the tasks of the backup are from a later release: {0}")]
     Tasks(#[from] serde_json::Error),
+    #[error("the backup lacks its {}; leave out --tasks to restore the rest", .0.display())]
+    NoTasks(PathBuf),
 }
 
 impl FullBackup {
     /// Checks all files of the directory, and reads these parts.
     ///
     /// # Errors
-    /// If a file is missing or damaged.
-    pub(crate) fn read(directory: &Path) -> Result<Self, FullBackupError> {
+    /// If a file is missing or damaged. The file of the tasks may be missing unless `needs_tasks`.
+    pub(crate) fn read(directory: &Path, needs_tasks: bool) -> Result<Self, FullBackupError> {
         let OptionalFiles { quotas, tasks } = verify(directory)?;
         let configuration = Backup::read(&locate(directory, CONFIGURATION))?.with_replication();
 
+        if needs_tasks && tasks.is_empty() && !configuration.has_no_tasks {
+            return Err(FullBackupError::NoTasks(directory.join(TASKS)));
+        }
         Ok(Self { configuration, quotas, tasks: TaskFile::parse(tasks)? })
     }
 }
@@ -223,7 +245,11 @@ pub(crate) fn restore_all(
     scope: RestoreScope,
 ) -> Result<(), String> {
     let FullBackup { configuration, quotas, tasks } = backup;
-    let status = status_of(admin)?;
+    let status = status_with_token(admin)?;
+    if let Some(reason) = status.read_only.as_ref().filter(|_| configuration.documents() > 0) {
+        return Err(format!("the backup has documents, and {reason}"));
+    }
+
     let cache = access.address(admin, &status)?;
     for mut server in Server::connect_all(&cache)? {
         if !server.databases()?.is_empty() && !scope.replaces_keys {
@@ -237,26 +263,39 @@ pub(crate) fn restore_all(
         require_database_zero(directory)?;
     }
 
-    // Before the documents, whose schedules can start runs.
+    // Before the documents, whose schedules can start runs, and whose routes can enqueue tasks.
     let task_client = TaskClient { admin, status: &status };
+    let mut imported = None;
     match (tasks.is_empty(), scope.has_tasks) {
         (true, _) => {}
         (false, false) => task_client.reserve(tasks),
-        (false, true) => task_client
-            .begin(tasks)
-            .map_err(|error| format!("--tasks: {error}\nnothing was restored"))?,
+        (false, true) => imported = Some(import_tasks(&task_client, backup)?),
     }
 
-    let written: Written =
-        admin.post("/api/v1/cluster/restore", configuration).map_err(|error| error.to_string())?;
+    let flags = if scope.has_tasks { "--replace --tasks" } else { "--replace" };
+    let incomplete =
+        |reason: String| format!("{reason}\nthe restore is incomplete; repeat it with {flags}");
+
+    let written = admin.post_with(status.token_file.clone(), RESTORE, configuration);
+    let written: Written = written.map_err(|error| match imported {
+        Some(_) => incomplete(error.to_string()),
+        None => error.to_string(),
+    })?;
     written.warnings.iter().for_each(|warning| eprintln!("warning: {}", warning.text));
     let quota_errors = QuotaClient(admin, &status).import(quotas);
     let restored = wait_for_replica_sets(admin).and_then(|()| restore_cache(directory, &cache));
-    let (users, left_out, keys) = restored.map_err(|reason| {
-        format!("{reason}\nthe restore is incomplete; repeat it with --replace")
-    })?;
+    let (users, left_out, keys) = restored.map_err(incomplete)?;
     print_text(&format!("{} restored\n", contents(configuration, users, &left_out, keys)))?;
-    restore_tasks(&task_client, tasks, scope)?;
+    match imported {
+        Some(added) => start_tasks(&task_client, tasks, added)?,
+        None if scope.has_tasks => print_text("0 tasks restored, since the backup has none\n")?,
+        None if tasks.tasks() > 0 => eprintln!(
+            "warning: {} skipped, since tasks may have run after the backup; to run them again, \
+             restore with --tasks into a new cluster, since this one now takes their IDs as new",
+            tasks::counted(tasks.tasks())
+        ),
+        None => {}
+    }
 
     if quota_errors.is_empty() {
         return Ok(());
@@ -267,32 +306,58 @@ pub(crate) fn restore_all(
     ))
 }
 
-/// Restores the tasks, or says that they are left out. They start at once, so the keys must be back.
-fn restore_tasks(
-    client: &TaskClient<'_>,
-    file: &TaskFile,
-    scope: RestoreScope,
-) -> Result<(), String> {
-    if !scope.has_tasks {
-        if file.tasks() > 0 {
-            eprintln!(
-                "warning: {} skipped, since tasks may have run after the backup; to run them \
-                 again, repeat the restore with --replace --tasks",
-                tasks::counted(file.tasks())
-            );
-        }
-        return Ok(());
+/// Adds the tasks and their IDs without starting them, and returns the number of new tasks.
+fn import_tasks(client: &TaskClient<'_>, backup: &FullBackup) -> Result<u64, String> {
+    let TaskClient { admin, status } = client;
+
+    // A cluster that refuses the documents must not be left with the tasks.
+    if status.read_only.is_none() {
+        admin
+            .post::<Written>(PREVIEW, &backup.configuration)
+            .map_err(|error| format!("{error}\nnothing was restored"))?;
     }
 
-    let added = client.import(file).map_err(|error| {
-        format!("{error}\nsome tasks are not restored; repeat the restore with --replace --tasks")
+    client
+        .begin(&backup.tasks)
+        .map_err(|error| format!("--tasks: {error}\nnothing was restored"))?;
+    client.import(&backup.tasks).map_err(|error| {
+        format!("{error}\nthe restore is incomplete; repeat it with --replace --tasks")
+    })
+}
+
+/// Lets the imported tasks start, and reports them. Fails if some were dropped.
+fn start_tasks(client: &TaskClient<'_>, file: &TaskFile, added: u64) -> Result<(), String> {
+    let finished = client.finish(file).map_err(|error| {
+        format!("{error}\nthe tasks have not started; repeat the restore with --replace --tasks")
     })?;
+    let RestoredTasks { released_jobs, absent_jobs, collisions, .. } = finished;
+    let Collisions { dropped, repeated } = collisions;
+
+    for job in absent_jobs {
+        eprintln!("warning: job {job} has no document; its tasks wait seven days for one");
+    }
+    if repeated > 0 {
+        eprintln!(
+            "warning: {} had finished before the backup, and got enqueued again before this restore",
+            tasks::counted(repeated)
+        );
+    }
 
     // `added` lacks the pages whose response was lost in an election, so it is not shown.
-    match (added, file.tasks()) {
-        (0, 1..) => print_text("0 tasks restored, since the cluster has had them all already\n"),
-        (_, all) => print_text(&format!("{} restored\n", tasks::counted(all))),
+    let restored = file.tasks().saturating_sub(dropped);
+    if restored > 0 && added == 0 && released_jobs == 0 {
+        print_text("0 tasks restored, since the cluster has had them already\n")?;
+    } else {
+        print_text(&format!("{} restored\n", tasks::counted(restored)))?;
     }
+
+    if dropped > 0 {
+        return Err(format!(
+            "{} dropped, since newer tasks have the same IDs; a restore into a new cluster keeps all",
+            tasks::counted(dropped)
+        ));
+    }
+    Ok(())
 }
 
 /// Fails if the backup has keys that a sharded cache cannot take.

@@ -15,7 +15,7 @@ pub(super) const CONFIGURATION: &str = "configuration.backup";
 pub(super) const USERS: &str = "users.acl";
 pub(super) const KEYS: &str = "keys.rdb";
 const QUOTAS: &str = "quotas.backup";
-const TASKS: &str = "tasks.backup";
+pub(super) const TASKS: &str = "tasks.backup";
 /// The files that a backup has only if they have content. Earlier releases reject further lines in
 /// [`CHECKSUMS`], and leave these files behind when they replace a backup. So the first line of each
 /// is the checksum of [`CHECKSUMS`], and the second line that of its own content.

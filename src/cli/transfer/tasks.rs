@@ -1,7 +1,6 @@
 //! The tasks in `cluster backup --all` and `restore --all`. The file has a line with its
 //! [`Summary`], and then one page of rows in each line.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use controlplane::admin::task_backup::{EXPORT_TASKS, RESTORE_TASKS};
@@ -119,24 +118,22 @@ impl TaskClient<'_> {
         self.call(&TaskRestoreStep::Begin { backup: file.checksum(), last_run }).map(drop)
     }
 
-    /// Adds the tasks that no earlier restore has added, and returns their number.
+    /// Adds the tasks that no earlier restore has added, and returns their number. They wait for
+    /// [`Self::finish`].
     pub(super) fn import(&self, file: &TaskFile) -> Result<u64, CallError> {
         let backup = file.checksum();
         let mut tasks = 0;
-        let mut absent_jobs = BTreeSet::new();
 
         for (rows, page) in file.pages.lines().zip(0..) {
             let step = TaskRestoreStep::Import { backup: backup.clone(), page, rows: rows.into() };
-            let restored = self.call(&step)?;
-
-            tasks += restored.tasks;
-            absent_jobs.extend(restored.absent_jobs);
-        }
-
-        for job in absent_jobs {
-            eprintln!("warning: job {job} has no document; its tasks wait seven days for one");
+            tasks += self.call(&step)?.tasks;
         }
         Ok(tasks)
+    }
+
+    /// Lets the imported tasks start.
+    pub(super) fn finish(&self, file: &TaskFile) -> Result<RestoredTasks, CallError> {
+        self.call(&TaskRestoreStep::Finish { backup: file.checksum() })
     }
 
     fn call(&self, step: &TaskRestoreStep) -> Result<RestoredTasks, CallError> {

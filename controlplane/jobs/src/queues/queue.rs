@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::health::QueueHealth;
 use super::overload::{Overload, Sample};
 use super::pacer::Pacer;
-use super::throttling::Throttling;
+use super::throttling::{Throttle, Throttling};
 use crate::protocol::HTTP_TIMEOUT;
 use crate::state::{Ending, RunId};
 
@@ -96,7 +96,7 @@ impl Queue {
             Ending::Succeeded => {
                 self.attempts.succeeded += 1;
                 self.health.count_success();
-                self.throttling.count_success(now);
+                self.throttling.count_success(end.run);
                 Verdict::Ordinary
             }
             Ending::Unknown => {
@@ -152,12 +152,12 @@ impl Queue {
         }
 
         let pause = end.retry_after.unwrap_or_default().clamp(MIN_PAUSE, MAX_RETRY_AFTER);
-        let own_throttles = self.throttling.count_throttle(end.run, now);
+        let Throttle { own_throttles, is_selective } = self.throttling.count_throttle(end.run);
         let backoff =
             pause.saturating_mul(2_u32.saturating_pow(own_throttles)).min(MAX_RETRY_AFTER);
         if own_throttles >= MIN_OWN_THROTTLES {
             self.health.count_throttled(end.run, own_throttles);
-        } else {
+        } else if !is_selective {
             self.pacer.pause(pause, now);
         }
 

@@ -1,8 +1,6 @@
 //! Tells a handler that throttles its whole queue from one that throttles only some tasks, such as
 //! those of one customer. These tasks must not keep the queue paused.
 
-use jiff::Timestamp;
-
 use crate::FastMap;
 use crate::state::RunId;
 
@@ -12,36 +10,60 @@ const MAX_TRACKED: usize = 100_000;
 /// A task whose latest attempt was throttled.
 #[derive(Debug)]
 struct ThrottledTask {
-    latest: Timestamp,
-    /// Its throttled attempts since another task has succeeded between two of them.
+    /// The value of [`Throttling::successes`] at that attempt.
+    successes: u64,
     own_throttles: u32,
 }
 
+/// What a throttled attempt says about its task and its queue.
+pub(super) struct Throttle {
+    /// How often the task has been throttled although others have succeeded.
+    pub(super) own_throttles: u32,
+    /// Whether the handler still serves the other tasks of the queue.
+    pub(super) is_selective: bool,
+}
+
+/// A task is fresh unless its latest attempt was throttled. Only fresh tasks show whether the
+/// handler serves the queue.
 #[derive(Debug, Default)]
 pub(super) struct Throttling {
-    latest_success: Option<Timestamp>,
+    /// The number of fresh tasks that have succeeded.
+    successes: u64,
+    /// Whether the latest fresh task to succeed or be throttled has succeeded.
+    is_serving: bool,
+    /// Set when a task is throttled both before and after a fresh task succeeds. Cleared when two
+    /// fresh tasks in a row are throttled.
+    is_selective: bool,
     tasks: FastMap<RunId, ThrottledTask>,
 }
 
 impl Throttling {
-    pub(super) fn count_success(&mut self, now: Timestamp) {
-        self.latest_success = Some(now);
+    pub(super) fn count_success(&mut self, run: RunId) {
+        if !self.tasks.contains_key(&run) {
+            self.successes += 1;
+            self.is_serving = true;
+        }
     }
 
-    /// Returns how often the task has been throttled although others have succeeded.
-    pub(super) fn count_throttle(&mut self, run: RunId, now: Timestamp) -> u32 {
+    pub(super) fn count_throttle(&mut self, run: RunId) -> Throttle {
+        let successes = self.successes;
         let Some(task) = self.tasks.get_mut(&run) else {
             if self.tasks.len() < MAX_TRACKED {
-                self.tasks.insert(run, ThrottledTask { latest: now, own_throttles: 0 });
+                self.tasks.insert(run, ThrottledTask { successes, own_throttles: 0 });
             }
-            return 0;
+            self.is_selective &= self.is_serving;
+            self.is_serving = false;
+            return Throttle { own_throttles: 0, is_selective: self.is_selective };
         };
 
-        if task.own_throttles > 0 || self.latest_success > Some(task.latest) {
+        let was_passed = successes > task.successes;
+        self.is_selective |= was_passed && self.is_serving;
+
+        if was_passed || self.is_selective || task.own_throttles > 0 {
             task.own_throttles += 1;
         }
-        task.latest = now;
-        task.own_throttles
+        task.successes = successes;
+        Throttle { own_throttles: task.own_throttles, is_selective: self.is_selective }
     }
 
     /// Notes an attempt that was not throttled.

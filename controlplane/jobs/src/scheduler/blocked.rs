@@ -8,6 +8,7 @@ use super::Scheduler;
 use super::fleet::Fleet;
 use super::model::Model;
 use super::status::{NO_WORKER, WorkerStatus};
+use super::task_backup::HELD;
 use super::workers::{Demand, Target};
 use crate::state::WorkerId;
 
@@ -54,7 +55,10 @@ impl Scheduler {
             let spec = self.model.jobs.get(&name).filter(|_| !self.is_stopped(&name))?;
             Some((name, missing_pool(&self.model, &spec).or_else(|| self.workers.obstacle(&spec))?))
         };
-        upcoming.chain(waiting).filter_map(blocked).collect()
+        let held = self.held_queues().filter(|job| self.model.state.tasks().of(job).is_some());
+        let held = held.take(MAX_EXAMINED).map(|job| (job.clone(), HELD.to_owned()));
+
+        upcoming.chain(waiting).filter_map(blocked).chain(held).collect()
     }
 }
 

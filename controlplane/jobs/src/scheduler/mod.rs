@@ -47,6 +47,7 @@ mod sensors;
 mod spec_cache;
 pub(super) mod standby;
 mod status;
+mod stuck_slots;
 mod successes;
 mod task_backup;
 mod task_status;
@@ -97,7 +98,7 @@ pub use self::run_pages::RunFilter;
 use self::sensors::Waiters;
 pub(super) use self::status::NO_SCHEDULER;
 pub use self::status::{JobStatus, RunStatus, WorkerStatus};
-pub use self::task_backup::{RestoredTasks, TaskRestoreStep};
+pub use self::task_backup::{RestoredTasks, TaskRestoreError, TaskRestoreStep};
 pub use self::task_status::{QueueMetrics, TaskCounts, TaskMetrics};
 use self::watched::Watched;
 pub use self::workers::Offer;
@@ -467,11 +468,14 @@ impl Scheduler {
 
     /// Makes the jobs that `revision` lacks absent, unless they were deleted on purpose.
     fn mark_absent(&mut self, names: &[JobName], revision: u64) {
-        if absent::is_deliberate(&self.model.state, revision) {
-            return;
-        }
+        let is_deliberate = absent::is_deliberate(&self.model.state, revision);
 
         for name in names {
+            // The documents of a backup must not delete the tasks that were restored before them.
+            if is_deliberate && !self.is_queue_held(name) {
+                continue;
+            }
+
             let Some(change) = absent::begin(&self.model.state, name) else { continue };
             tracing::warn!(
                 "job {name} is not in the configuration. It keeps its state for seven days, or until `corelane job forget {name}`"

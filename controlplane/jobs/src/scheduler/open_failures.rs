@@ -221,6 +221,7 @@ impl Scheduler {
             Some((job.to_string(), cause))
         });
         health.overloaded.extend(overloaded.take(MAX_REPORTED));
+        health.stuck.extend(self.stuck_queues().take(MAX_REPORTED));
 
         let describe = |used: Usage, max: Usage| {
             used.is_near(max).then(|| format!("{used}, of at most {max}"))

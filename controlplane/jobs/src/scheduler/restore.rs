@@ -48,8 +48,9 @@ impl Scheduler {
         let Restore { at_ms, paused, is_applied } = restore;
         let now_ms = u64::try_from(now.as_millisecond()).unwrap_or(0);
         self.record(self.model.state.skip_tokens(token_floor(at_ms.max(now_ms))));
-        let jobs =
-            paused.into_iter().filter(|job| is_applied || self.model.state.job(job).is_none());
+        let state = &self.model.state;
+        let is_new = |job: &JobName| state.job(job).is_none() || state.is_absent(job);
+        let jobs = paused.into_iter().filter(|job| is_applied || is_new(job));
         self.pending_pauses = PendingPauses { jobs: jobs.collect(), since: now };
         self.apply_pending_pauses(now);
         self.requeue_waiting();

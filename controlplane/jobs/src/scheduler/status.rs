@@ -14,6 +14,7 @@ use super::open_failures::describe_backfill;
 use super::parameters::requested_parameters;
 use super::run_pages::MAX_LISTED_TASKS;
 use super::sensors::missing_run_reason;
+use super::task_backup::HELD;
 use super::workers::{Offer, kind};
 use super::{PipelineStatus, Scheduler, TaskCounts};
 use crate::state::{Cause, Ending, JobRecord, Phase, Run, RunId, WorkerId};
@@ -366,6 +367,7 @@ impl Scheduler {
             Phase::Waiting(at) if at > self.clock && run.task.is_some() => {
                 format!("it is due at {}", whole_seconds(at))
             }
+            _ if run.task.is_some() && self.is_queue_held(&run.job) => HELD.into(),
             _ => {
                 let pause = self.queues.paused_until(&run.job, self.clock);
                 if let Some(end) = pause.filter(|_| run.task.is_some()) {

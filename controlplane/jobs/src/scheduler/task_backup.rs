@@ -2,8 +2,11 @@
 //! `Corelane-Task-Id`.
 //!
 //! ```text
-//! Reserve or Begin --> the documents and the keys are restored --> Import of page 0, 1, ...
+//! Begin --> Import of page 0, 1, ... --> the documents and the keys are restored --> Finish
 //! ```
+//!
+//! The IDs must be back before a route can enqueue them again, and the keys before a task starts.
+//! So the tasks come first, and are held until the last step.
 
 #[cfg(test)]
 mod tests;
@@ -18,12 +21,17 @@ use crate::calls::JobError;
 use crate::state::{Change, JobRecord, RunId};
 use crate::tasks::TaskChange;
 use crate::tasks::backup::{
-    DamagedTasks, ExportedTasks, RestoreProgress, RestoredRows, TaskCursor, export, select_new,
+    Collisions, DamagedTasks, ExportedTasks, RestoreProgress, RestoredRows, TaskCursor, export,
+    select_new,
 };
 
 /// The highest number of a run that a backup may claim. JSON clients can represent twice as many.
 const MAX_RESERVED_RUN: u64 = 1 << 52;
 const MAX_BACKUP_ID_BYTES: usize = 128;
+
+/// Why the tasks of a held job do not start.
+pub(super) const HELD: &str = "its tasks wait for the end of `cluster restore --tasks`; if that has \
+    failed, repeat it with --replace, or start them with `job retry`";
 
 /// A step of restoring the tasks of a backup. Each may be repeated.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -50,6 +58,11 @@ pub enum TaskRestoreStep {
         /// The `rows` of the page.
         rows: String,
     },
+    /// Lets the imported tasks start.
+    Finish {
+        /// The text that `begin` had.
+        backup: String,
+    },
 }
 
 /// The result of a [`TaskRestoreStep`].
@@ -58,22 +71,31 @@ pub enum TaskRestoreStep {
 pub struct RestoredTasks {
     /// The number of tasks that this request has added.
     pub tasks: u64,
-    /// The jobs among theirs that have no document.
+    /// For `finish`: the number of jobs whose tasks it has released.
+    pub released_jobs: usize,
+    /// For `finish`: those of these jobs that have no document.
     pub absent_jobs: Vec<String>,
+    /// For `finish`: the collisions of all pages.
+    pub collisions: Collisions,
 }
 
+/// Why a [`TaskRestoreStep`] has failed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum TaskRestoreError {
+pub enum TaskRestoreError {
+    /// The cluster has a run whose number the backup needs.
     #[error(
         "tasks keep their numbers, and this cluster has a run {} of its own; restore them into a \
          new cluster",
         .0.0
     )]
     NumberInUse(RunId),
+    /// The step needs an earlier `begin`.
     #[error("the restore of this backup has not begun, or that of another one has replaced it")]
     NotBegun,
+    /// An earlier page has not been imported.
     #[error("expected page {0} of the tasks")]
     PageMissing(u64),
+    /// The page is invalid.
     #[error(transparent)]
     Damaged(#[from] DamagedTasks),
 }
@@ -85,7 +107,9 @@ impl From<TaskRestoreError> for JobError {
 }
 
 impl Scheduler {
-    pub(crate) fn export_tasks(&self, cursor: &TaskCursor, now: Timestamp) -> ExportedTasks {
+    /// The page of all tasks that begins at `cursor`.
+    #[must_use]
+    pub fn export_tasks(&self, cursor: &TaskCursor, now: Timestamp) -> ExportedTasks {
         // The tasks of an absent job have no attempts.
         let delivery_of = |job: &JobName| {
             self.model.known(job).map_or(Delivery::AtMostOnce, |it| it.spec.delivery)
@@ -94,7 +118,11 @@ impl Scheduler {
         export(&self.model.state, cursor, delivery_of, now)
     }
 
-    pub(crate) fn restore_tasks(
+    /// Carries out a step of restoring the tasks of a backup.
+    ///
+    /// # Errors
+    /// When the step is out of order, or the tasks cannot be restored here.
+    pub fn restore_tasks(
         &mut self,
         step: TaskRestoreStep,
         now: Timestamp,
@@ -107,6 +135,7 @@ impl Scheduler {
             TaskRestoreStep::Import { backup, page, rows } => {
                 return self.import_tasks(&backup, page, &rows, now);
             }
+            TaskRestoreStep::Finish { backup } => return self.finish_task_restore(&backup, now),
         }
         Ok(RestoredTasks::default())
     }
@@ -143,8 +172,12 @@ impl Scheduler {
             return Err(TaskRestoreError::NumberInUse(used));
         }
 
+        // The tasks of an abandoned restore stay held.
+        let held = self.held_queues().cloned().collect();
+
         self.reserve_runs(last_run)?;
-        let progress = RestoreProgress { backup, last_run, pages: 0 };
+        let collisions = Collisions::default();
+        let progress = RestoreProgress { backup, last_run, pages: 0, held, collisions };
         self.record(Change::Task(TaskChange::Restored(progress)));
         Ok(())
     }
@@ -156,7 +189,7 @@ impl Scheduler {
         rows: &str,
         now: Timestamp,
     ) -> Result<RestoredTasks, TaskRestoreError> {
-        let progress = self.progress_of(backup).ok_or(TaskRestoreError::NotBegun)?.clone();
+        let mut progress = self.progress_of(backup).ok_or(TaskRestoreError::NotBegun)?.clone();
         if page > progress.pages {
             return Err(TaskRestoreError::PageMissing(progress.pages));
         }
@@ -166,16 +199,16 @@ impl Scheduler {
             return Ok(restored);
         }
 
-        let groups = select_new(self.model.state.tasks(), rows, progress.last_run)?;
+        let table = self.model.state.tasks();
+        let groups = select_new(table, rows, progress.last_run, &mut progress.collisions)?;
         for RestoredRows { job, rows, tasks } in groups {
             if tasks > 0 && !self.model.jobs.contains(&job) {
                 self.keep_as_absent(&job, now);
-                restored.absent_jobs.push(job.to_string());
             }
 
             self.record(Change::Task(TaskChange::Add { rows }));
             if tasks > 0 {
-                self.queues.wake(&job, now);
+                progress.held.insert(job);
             }
             restored.tasks += tasks;
         }
@@ -186,7 +219,44 @@ impl Scheduler {
         Ok(restored)
     }
 
-    /// Lets tasks wait for the document of their job. The backup lacks it if it came from a file.
+    fn finish_task_restore(
+        &mut self,
+        backup: &str,
+        now: Timestamp,
+    ) -> Result<RestoredTasks, TaskRestoreError> {
+        let mut progress = self.progress_of(backup).ok_or(TaskRestoreError::NotBegun)?.clone();
+        let released = std::mem::take(&mut progress.held);
+        let collisions = progress.collisions;
+
+        self.record(Change::Task(TaskChange::Restored(progress)));
+        for job in &released {
+            self.queues.wake(job, now);
+        }
+
+        let absent = released.iter().filter(|job| self.model.state.is_absent(job));
+        let absent_jobs = absent.map(ToString::to_string).collect();
+        Ok(RestoredTasks { tasks: 0, released_jobs: released.len(), absent_jobs, collisions })
+    }
+
+    /// The jobs whose tasks wait for the end of a restore.
+    pub(super) fn held_queues(&self) -> impl Iterator<Item = &JobName> {
+        self.model.state.tasks().restored.iter().flat_map(|progress| &progress.held)
+    }
+
+    pub(super) fn is_queue_held(&self, job: &str) -> bool {
+        self.model.state.tasks().restored.as_ref().is_some_and(|it| it.held.contains(job))
+    }
+
+    /// Lets the tasks of a job start although their restore has not finished.
+    pub(super) fn release_queue(&mut self, job: &str) {
+        let Some(mut progress) = self.model.state.tasks().restored.clone() else { return };
+
+        if progress.held.remove(job) {
+            self.record(Change::Task(TaskChange::Restored(progress)));
+        }
+    }
+
+    /// Lets tasks wait for the document of their job, which is restored after them, or from a file.
     fn keep_as_absent(&mut self, job: &JobName, now: Timestamp) {
         let record = self.model.state.job(job).unwrap_or_else(|| JobRecord::new(now, 0));
         let absent_hours = record.absent_hours.or(Some(0));

@@ -76,6 +76,7 @@ impl Scheduler {
         for runs in runs.chunks(MAX_RUNS_PER_CHANGE) {
             self.record(Change::Task(TaskChange::Repeat(job.clone(), runs.into(), now)));
         }
+        self.release_queue(&job);
         self.queues.resume(&job, now);
         Ok(runs)
     }
@@ -143,7 +144,8 @@ impl Scheduler {
                 continue; // not even its failed tasks expire
             }
             let is_paused = self.model.state.job(&job).is_none_or(|record| record.paused);
-            let open = self.model.known(&job).filter(|known| !known.spec.suspended && !is_paused);
+            let is_closed = is_paused || self.is_queue_held(&job);
+            let open = self.model.known(&job).filter(|known| !known.spec.suspended && !is_closed);
 
             while let Some(tasks) = self.model.state.tasks().of(&job) {
                 let head = self.model.index.ready_task(&job, now);

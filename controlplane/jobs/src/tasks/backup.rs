@@ -1,5 +1,6 @@
 //! The tasks of a backup: pages of rows in their stored form, and the checks before they return.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use base64::Engine;
@@ -67,12 +68,26 @@ pub struct RestoreProgress {
     pub(crate) last_run: RunId,
     /// The number of pages that are restored.
     pub(crate) pages: u64,
+    /// The jobs whose tasks must not start before the restore has finished.
+    #[serde(default)]
+    pub(crate) held: BTreeSet<JobName>,
+    #[serde(default)]
+    pub(crate) collisions: Collisions,
 }
 
-/// A page is not what [`export`] writes.
+/// The IDs of a backup that were enqueued again before its tasks were restored.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Collisions {
+    /// The unfinished and failed tasks that were dropped, since a newer task has their ID.
+    pub dropped: u64,
+    /// The finished tasks whose ID has started a second task.
+    pub repeated: u64,
+}
+
+/// A page is not what an export writes.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the tasks of the backup are damaged")]
-pub(crate) struct DamagedTasks;
+pub struct DamagedTasks;
 
 impl ExportedTasks {
     /// Takes rows of `job` while the page has room. Returns whether it has taken all.
@@ -184,11 +199,13 @@ pub(crate) struct RestoredRows {
 }
 
 /// Checks the `rows` of an [`ExportedTasks`], and returns those that `table` lacks. An application
-/// may have enqueued a task with the same ID again, which then stays the only one.
+/// may have enqueued a task with the same ID again, which then stays the only one, and is
+/// counted in `collisions`.
 pub(crate) fn select_new(
     table: &Tasks,
     page: &str,
     last_run: RunId,
+    collisions: &mut Collisions,
 ) -> Result<Vec<RestoredRows>, DamagedTasks> {
     let mut restored = Vec::new();
     let mut numbers = std::collections::HashSet::new();
@@ -210,7 +227,7 @@ pub(crate) fn select_new(
             return Err(DamagedTasks);
         }
 
-        let new = without_known(table, job, rows);
+        let new = without_known(table, job, rows, collisions);
         let tasks = new.iter().filter(|row| matches!(row, Row::Task(..))).count() as u64;
         let rows = Rows::encode(job, &mut new.into_iter(), usize::MAX);
         restored.extend(rows.map(|rows| RestoredRows { job: job.into(), rows, tasks }));
@@ -241,22 +258,32 @@ fn has_plausible_counts(run: &Run) -> bool {
     attempts.max(checks).max(run.failures) <= MAX_COUNT
 }
 
-fn without_known(table: &Tasks, job: &str, rows: Vec<Row>) -> Vec<Row> {
+fn without_known(
+    table: &Tasks,
+    job: &str,
+    rows: Vec<Row>,
+    collisions: &mut Collisions,
+) -> Vec<Row> {
     let mut new = Vec::new();
     let mut outcome = None;
 
     for row in rows {
         match &row {
             Row::Task(run, task) => {
-                let is_known = table.of(job).is_some_and(|tasks| tasks.details(*run).is_some())
-                    || id_key(job, task.fields().id)
-                        .is_some_and(|key| table.ids.get(key).is_some());
+                let owner = id_key(job, task.fields().id).and_then(|key| table.ids.get(key));
+                collisions.dropped += u64::from(owner.is_some_and(|owner| owner != *run));
+
+                let is_known = owner.is_some()
+                    || table.of(job).is_some_and(|tasks| tasks.details(*run).is_some());
                 new.extend((!is_known).then_some(row));
             }
             Row::Outcome(..) => outcome = Some(row),
             Row::Remembered(key, run, _) => {
                 let outcome = outcome.take().filter(|it| it.run() == *run);
-                if table.ids.get(*key).is_none() {
+                if let Some(owner) = table.ids.get(*key) {
+                    // A task that has ended during the export is in the backup twice.
+                    collisions.repeated += u64::from(owner != *run);
+                } else {
                     new.extend(outcome);
                     new.push(row);
                 }

@@ -29,6 +29,7 @@ mod reruns;
 mod retention;
 mod sensors;
 mod task_crashes;
+mod task_restore;
 mod tasks;
 mod trigger_rules;
 mod workspaces;

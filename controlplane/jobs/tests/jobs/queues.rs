@@ -474,3 +474,64 @@ fn a_lost_task_gives_the_turn_of_a_job_with_forbid_to_its_schedule() {
     harness.end("a", Succeeded);
     assert_eq!(running(&harness), [1]);
 }
+
+#[test]
+fn a_queue_is_not_paused_while_its_other_tasks_succeed() {
+    const THROTTLED: u64 = 5;
+
+    let mut harness = Harness::new(&[http_job("a", "queue: {rate: 50}, maxActiveRuns: 1")]);
+    enqueue(&mut harness, "a", empty_tasks(THROTTLED as usize)).expect("room");
+
+    // Lets a second pass in which the handler throttles the tasks up to this number.
+    let serve = |harness: &mut Harness, last_throttled: u64| {
+        let mut attempts = 0;
+        for _ in 0..20 {
+            harness.now += jiff::SignedDuration::from_millis(50);
+            harness.after(0);
+
+            let Some(&run) = running(harness).first() else { continue };
+            attempts += 1;
+            if run <= last_throttled {
+                respond(harness, 429, Some(1));
+            } else {
+                harness.end("a", Succeeded);
+            }
+        }
+        attempts
+    };
+
+    for second in 0..20 {
+        enqueue(&mut harness, "a", empty_tasks(1)).expect("room");
+        serve(&mut harness, THROTTLED);
+
+        // Until the first success, the handler seems to throttle all tasks.
+        if second > THROTTLED + 2 {
+            assert_eq!(counts(&harness).iter().sum::<usize>(), THROTTLED as usize, "at {second} s");
+        }
+    }
+
+    enqueue(&mut harness, "a", empty_tasks(50)).expect("room");
+    serve(&mut harness, u64::MAX);
+    let attempts: usize = (0..10).map(|_| serve(&mut harness, u64::MAX)).sum();
+    assert!((5..=10).contains(&attempts), "{attempts}");
+}
+
+#[test]
+fn a_hung_queue_that_holds_all_slots_is_reported() {
+    let mut harness = Harness::new(&["crm", "erp"].map(|name| http_job(name, "")));
+    harness.offer.requests = 8;
+    harness.fail_over();
+    let stuck = |harness: &Harness| Vec::from_iter(harness.scheduler.health().stuck.into_keys());
+
+    for name in ["crm", "erp"] {
+        harness.scheduler.enqueue_tasks(name, &vec![Default::default(); 8], harness.now).unwrap();
+        harness.after(1);
+    }
+    assert!(stuck(&harness).is_empty());
+
+    harness.after(10);
+    assert_eq!(stuck(&harness), ["crm"]);
+
+    (0..8).for_each(|_| _ = harness.end("crm", Succeeded));
+    assert!(stuck(&harness).is_empty());
+}

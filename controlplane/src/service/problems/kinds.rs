@@ -85,6 +85,7 @@ kinds! {
     JOB_ABSENT "job_absent" Warning: "Load its document again, or drop its state with `corelane job forget JOB`.";
     JOB_TASKS_FAILING "job_tasks_failing" Warning: "Repair the handler, and end the backoff with `corelane job retry JOB`. `maxActiveRuns` protects a handler that times out, and `queue.maxLostAttempts` stops a task that ends its workers.";
     JOB_HANDLER_OVERLOADED "job_handler_overloaded" Warning: "Set the job's `maxActiveRuns` to the number of tasks that its handler serves at a time.";
+    JOB_HOLDS_SLOTS "job_holds_slots" Warning: "Repair the handler, set the job's `maxActiveRuns` or a shorter `timeout`, or add workers. Other jobs have only the spare slots.";
     WEBHOOKS_REJECTED "webhooks_rejected" Warning: "If they are genuine, correct the route's Secret (also white space around a key), `queue.maxBodySize` or the limits of the job, and have the sender deliver them again.";
     JOB_RUNS_DROPPED "job_runs_dropped" Warning: "Add workers or slots, or raise the job's priority. `corelane job backfill` starts the missing runs.";
     JOB_TASKS_HIGH "job_tasks_high" Warning: "Add workers, repeat or purge failed tasks, or raise maxTasks and maxTaskMebibytes. At the limit, new tasks are rejected.";

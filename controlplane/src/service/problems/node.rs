@@ -70,6 +70,7 @@ pub(super) fn problems(subject: &str, health: &NodeHealth, now: u64) -> Vec<Prob
         (kinds::JOB_FAILED, "has failed", &health.jobs.failed),
         (kinds::JOB_TASKS_FAILING, "has tasks that keep failing", &health.jobs.failing_tasks),
         (kinds::JOB_HANDLER_OVERLOADED, "has overloaded its handler", &health.jobs.overloaded),
+        (kinds::JOB_HOLDS_SLOTS, "holds the slots", &health.jobs.stuck),
         (kinds::JOB_RUNS_DROPPED, "has dropped runs", &health.jobs.dropped),
         (kinds::JOB_BLOCKED, "cannot start", &health.jobs.blocked),
         (kinds::JOB_ABSENT, "is not in the configuration", &health.jobs.absent),
