@@ -279,7 +279,7 @@ fn a_job_raises_the_limit_of_bodies_and_status_reports_rejections() {
     apply(node.admin, &handler.job("queue: {maxBodySize: 1mb}"));
     eventually("the body is stored", SOON, || {
         let Ok(mut client) = HttpClient::try_connect(node.http[0]) else { return false };
-        client.try_send(&request("/id", "Key: 1\r\n", &body)).is_ok()
+        client.try_send(request("/id", "Key: 1\r\n", &body)).is_ok()
             && client.try_answer(false).is_ok_and(|response| response.status == 202)
     });
     eventually("it is delivered", SOON, || {

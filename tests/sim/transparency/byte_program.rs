@@ -122,7 +122,7 @@ impl Program for ByteProgram {
     fn send(&mut self, stream: usize, bytes: &[u8]) {
         let unsent = &mut self.connections[stream].unsent;
         match self.protocol {
-            Protocol::Http1 => _ = h1::write::chunk(unsent, bytes),
+            Protocol::Http1 => h1::write::chunk(unsent, bytes),
             _ => unsent.extend_from_slice(bytes),
         }
     }
