@@ -315,6 +315,9 @@ pub struct Status {
     /// The plaintext Redis port of the responding node, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub redis_port: Option<RedisPort>,
+    /// Whether the responding node has joined with `--proxy-only`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub proxy_only: bool,
 }
 
 /// The Raft group of jobs. Its leader schedules.

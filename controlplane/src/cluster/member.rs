@@ -458,7 +458,9 @@ impl Member {
 
         let mut voters: BTreeSet<NodeId> = status.voters.clone();
         match change {
-            Management::Promote(_) if self.proxy_only_nodes().contains(&node) => {
+            Management::Promote(_) | Management::Transfer(_)
+                if self.proxy_only_nodes().contains(&node) =>
+            {
                 Err(format!("node {node} has joined with --proxy-only, and so gets no vote"))
             }
             Management::Promote(_) if !is_here => {

@@ -77,6 +77,9 @@ pub struct SlowReplica {
 }
 
 impl CacheStatus {
+    /// The entry of `problems` with which a replica reports that it has dropped its copy.
+    pub const LACKS_MEMORY: &str = "it has too little memory for a copy of the keys";
+
     /// The reason why restarting another node after this one is unsafe, if any.
     pub fn sync_fault(&self) -> Option<&'static str> {
         match self.role {

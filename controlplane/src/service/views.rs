@@ -112,7 +112,13 @@ impl ControlPlane {
         if let Some(cluster) = self.cluster.get() {
             cluster.add_cache_status(&mut nodes);
         }
+
+        let own_name = self.cluster.get().map(|cluster| cluster.own_name());
+        let own = nodes.iter().find(|node| Some(&node.name) == own_name.as_ref());
+        let proxy_only = own.is_some_and(|node| node.proxy_only);
+
         Status {
+            proxy_only,
             version: env!("CARGO_PKG_VERSION").into(),
             token_file: self.home.token_file(),
             read_only: self.read_only().map(str::to_owned),

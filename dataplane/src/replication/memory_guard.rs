@@ -8,6 +8,8 @@ use shards::time::Nanos;
 use super::session::Session;
 use crate::shard::MemoryPressure;
 
+/// The problem that a replica reports after it has dropped its copy.
+pub const LACKS_MEMORY: &str = "it has too little memory for a copy of the keys";
 /// Time before another resync of as many keys as did not fit, although the estimate says they do.
 const RETRY_DELAY: Nanos = Nanos(60 * Nanos::SECOND.0);
 
@@ -51,7 +53,7 @@ impl MemoryGuard {
             None => return,
         }
 
-        session.report_fault("it has too little memory for a copy of the keys".into(), now);
+        session.report_fault(LACKS_MEMORY.into(), now);
     }
 }
 

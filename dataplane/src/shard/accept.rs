@@ -298,7 +298,9 @@ impl Acceptor {
         if supply != Supply::Ample {
             protocols.free_descriptors(cx);
         }
-        if let Some(shortage) = shortage::check(cx.node, listener.service.owner(), supply) {
+
+        let system = listener.service.owner();
+        if let Some(shortage) = shortage::check(cx.node, system, supply, protocols.has_routes()) {
             return protocols.refuse(cx, listener, socket, shortage);
         }
 

@@ -695,6 +695,11 @@ impl Protocols {
         with(&mut self.http, (), |http| http.make_room(&mut cx.for_proxy()));
     }
 
+    /// Whether an HTTP route is configured.
+    pub(super) fn has_routes(&self) -> bool {
+        self.http.as_ref().is_some_and(|http| http.get().served().config().route_row_count() > 0)
+    }
+
     /// Advances the shard to the current phase of the node's key rebalance, which changes the
     /// number of shards that own keys. Runs at the start of an event loop iteration.
     #[inline]

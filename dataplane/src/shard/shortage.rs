@@ -21,10 +21,16 @@ pub(super) enum Shortage {
     Memory,
 }
 
-/// Why a client of `system` is refused, if it is. `supply` is that of its socket.
+/// Why a client of `system` is refused, if it is. `supply` is that of its socket. With `has_routes`,
+/// HTTP counts as in use before its first client.
 #[inline]
-pub(super) fn check(node: &[Arc<ShardHandle>], system: Owner, supply: Supply) -> Option<Shortage> {
-    if supply != Supply::Ample && lacks_descriptor(node, system, supply) {
+pub(super) fn check(
+    node: &[Arc<ShardHandle>],
+    system: Owner,
+    supply: Supply,
+    has_routes: bool,
+) -> Option<Shortage> {
+    if supply != Supply::Ample && lacks_descriptor(node, system, supply, has_routes) {
         return Some(Shortage::Descriptors);
     }
 
@@ -32,17 +38,25 @@ pub(super) fn check(node: &[Arc<ShardHandle>], system: Owner, supply: Supply) ->
 }
 
 #[cold]
-fn lacks_descriptor(node: &[Arc<ShardHandle>], system: Owner, supply: Supply) -> bool {
+fn lacks_descriptor(
+    node: &[Arc<ShardHandle>],
+    system: Owner,
+    supply: Supply,
+    has_routes: bool,
+) -> bool {
     match supply {
         Supply::Ample => false,
         // Only the request shows whether it is for the Service that holds the descriptors.
         Supply::Scarce if system == Owner::Http => false,
         Supply::Scarce | Supply::Last => {
             let others = || SYSTEMS.into_iter().filter(|other| *other != system);
+            let is_in_use = |other: Owner| {
+                (other == Owner::Http && has_routes) || node[0].clients.of(other).is_in_use()
+            };
             let own = connections(node, system);
 
             own >= MIN_CONNECTIONS
-                && others().any(|other| node[0].clients.of(other).is_in_use())
+                && others().any(is_in_use)
                 && others().all(|other| connections(node, other) <= own)
         }
         Supply::Reserved => true,
@@ -69,10 +83,11 @@ mod tests {
         let node: [Arc<ShardHandle>; 2] = Default::default();
         let connect =
             |system, count| (0..count).for_each(|_| _ = node[0].clients.of(system).admit(999));
-        let refused = |supply| SYSTEMS.map(|system| check(&node, system, supply).is_some());
+        let refused = |supply| SYSTEMS.map(|system| check(&node, system, supply, false).is_some());
 
         connect(Owner::Resp, 100);
         assert_eq!(refused(Supply::Last), [false; 3]);
+        assert_eq!(check(&node, Owner::Resp, Supply::Scarce, true), Some(Shortage::Descriptors));
 
         connect(Owner::Http, 60);
         assert_eq!(refused(Supply::Ample), [false; 3]);

@@ -105,17 +105,9 @@ impl<D: Disk> BlockReader<D> {
         self.len == 0
     }
 
-    /// Halves the reads in flight and their memory, for one of many readers.
+    /// Halves the reads in flight and their memory.
     pub(super) fn share_disk(&mut self) {
         self.depth = DEPTH / 2;
-    }
-
-    /// Starts reading the whole file in the background, if there is an executor.
-    pub fn read_ahead(&mut self) {
-        if self.ring.is_some() {
-            self.depth = usize::MAX;
-            self.ask();
-        }
     }
 
     fn ask(&mut self) {

@@ -31,9 +31,9 @@ use crate::channel::ring::{Receiver, Sender, ring};
 /// Target size of one chunk of records sent to a shard during recovery: about a thousand keys,
 /// which it loads in 0.3 ms.
 const CHUNK_BYTES: usize = 128 << 10;
-/// Maximum number of chunks queued per shard: 8 MB, which keeps the shard busy while a file is
-/// read.
-const PORTIONS: usize = 64;
+/// Maximum number of chunks queued per shard: 2 MB, which keeps the shard busy during a read,
+/// and fits beside the keys of a full node.
+const PORTIONS: usize = 16;
 /// Interval at which the recovery thread checks on a shard that it waits for.
 const POLL_INTERVAL: Duration = Duration::from_micros(100);
 

@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 mod follow;
+mod scan;
 mod sections;
 
 use std::collections::VecDeque;
@@ -19,11 +20,11 @@ use shards::ids::ShardId;
 use store::Hasher;
 use store::journal::{
     BLOCK_BYTES, FileHeader, FileKind, HeaderError, LoadError, Position, Replay, Salt, ScanEnd,
-    Scanned, SegmentScan,
+    Scanned,
 };
 use store::snapshot::{ChunkHead, ChunkKind, Positions, places};
 
-use super::bulk::{BlockReader, Bulk};
+use super::bulk::Bulk;
 use super::directory::{Identity, JOURNAL, SNAPSHOTS};
 use super::disk::{Aligned, Disk, DiskFile};
 use super::headers::{self, SegmentHead};
@@ -31,6 +32,7 @@ use super::loading::{LoadRouter, Stopped};
 use super::segments::{Closed, LogEnd, LogLocation};
 use super::snapshot_file::{ChunkError, path as snapshot_path, snapshots};
 pub use follow::JournalFollower;
+use scan::FileScan;
 
 /// How recovery handles corruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -371,7 +373,6 @@ impl<'a, D: Disk> Recovery<'a, D> {
         let early = |segment: &Segment| segment.head.first_position <= known.next();
         let from = segments.iter().rposition(early).unwrap_or(0);
         let mut replay = Replay::new(known.next());
-        let (mut ahead, mut bytes) = (None, Vec::new());
         for (at, segment) in segments.iter().enumerate() {
             let first = segment.head.first_position;
             let next = segments.get(at + 1);
@@ -394,17 +395,8 @@ impl<'a, D: Disk> Recovery<'a, D> {
             if next.is_some_and(|next| next.number != segment.number + 1) {
                 self.damage(&segment.path, 0, "the next segment is missing")?;
             }
-            let file = match ahead.take() {
-                Some(file) => file,
-                None => self.bulk.reader(&segment.path).map_err(self.io(&segment.path))?,
-            };
-            self.read_whole(&segment.path, file, &mut bytes)?;
-            // Read the next segment ahead while the shards load this one.
-            if let Some(next) = next {
-                let file = self.bulk.reader(&next.path).map_err(self.io(&next.path))?;
-                ahead.insert(file).read_ahead();
-            }
-            self.segment((segment, &bytes), next, &mut replay, homes)?;
+            self.segment(segment, next, &mut replay, homes)?;
+            self.advance(self.seen.read + segment.len);
             let next_position = next.map_or(replay.next(), |next| next.head.first_position);
             self.found.closed.push(Closed { number: segment.number, next_position });
         }
@@ -426,19 +418,21 @@ impl<'a, D: Disk> Recovery<'a, D> {
 
     fn segment(
         &mut self,
-        (segment, bytes): (&Segment, &[u8]),
+        segment: &Segment,
         next: Option<&Segment>,
         replay: &mut Replay,
         homes: &mut LoadRouter<impl FnMut(ShardId)>,
     ) -> Result<(), RecoverError> {
         let path = &segment.path;
-        let content = bytes.get(BLOCK_BYTES..).unwrap_or_default();
+        let io_error = self.io(path);
         let salt = segment.head.salt;
         let end = next.map(|next| next.head.first_frame);
-        let mut scan = SegmentScan::new(content, salt, segment.head.first_frame, end);
+        let mut scan = FileScan::open(self.bulk, path, salt, segment.head.first_frame, end)
+            .map_err(&io_error)?;
+
         let mut stopped = Ok(());
         loop {
-            match scan.step() {
+            match scan.step().map_err(&io_error)? {
                 Scanned::Frame(head, payload) => {
                     let mut batches = 0;
                     let mut batch = |at, records: &[u8]| {
@@ -466,7 +460,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
                 Scanned::End(ScanEnd::Damaged { at, .. }) => {
                     let at = (BLOCK_BYTES + at) as u64;
                     self.damage(path, at, "a synced frame is unreadable")?;
-                    if !scan.skip_damage() {
+                    if !scan.skip_damage().map_err(&io_error)? {
                         break;
                     }
                 }
@@ -484,21 +478,6 @@ impl<'a, D: Disk> Recovery<'a, D> {
         let file = self.bulk.disk().open(path).map_err(self.io(path))?;
         let cut = file.truncate(len).and_then(|()| file.sync());
         cut.map_err(self.io(path))
-    }
-
-    fn read_whole(
-        &mut self,
-        path: &Path,
-        mut file: BlockReader<D>,
-        bytes: &mut Vec<u8>,
-    ) -> Result<(), RecoverError> {
-        bytes.clear();
-        bytes.reserve(file.len() as usize);
-        while let Some(piece) = file.next_piece().map_err(self.io(path))? {
-            bytes.extend_from_slice(piece);
-        }
-        self.advance(self.seen.read + bytes.len() as u64);
-        Ok(())
     }
 }
 

@@ -193,19 +193,22 @@ impl Shard {
             || self.follows_writer()
     }
 
-    /// The memory down to which a write evicts keys. A ceiling just below `maxmemory` lowers it, so that
-    /// a cache which is meant to evict goes on.
+    /// The memory down to which a write evicts keys. The ceiling lowers it to at most half of
+    /// `maxmemory`, so that a cache which is meant to evict goes on, but is never emptied.
     fn eviction_target(&self) -> u64 {
         let maxmemory = self.settings.maxmemory;
-        let is_close = (maxmemory - maxmemory / 4..maxmemory).contains(&self.memory_ceiling);
-        let evicts = self.settings.policy != EvictionPolicy::NoEviction;
+        if self.memory_ceiling == 0 || self.settings.policy == EvictionPolicy::NoEviction {
+            return maxmemory;
+        }
 
-        if is_close && evicts { self.memory_ceiling } else { maxmemory }
+        self.memory_ceiling.clamp(maxmemory / 2, maxmemory)
     }
 
-    /// How far writes may pass the ceiling while another shard evicts for them.
+    /// How far writes may pass the ceiling while eviction catches up.
     fn eviction_slack(&self) -> u64 {
-        let evicts_at_ceiling = self.eviction_target() < self.settings.maxmemory;
+        let target = self.eviction_target();
+        let evicts_at_ceiling = target == self.memory_ceiling && target < self.settings.maxmemory;
+
         if evicts_at_ceiling { self.memory_ceiling / 256 } else { 0 }
     }
 

@@ -46,6 +46,16 @@ pub(crate) struct CacheAccess {
 
 impl CacheAccess {
     fn address(&self, admin: &Client, status: &Status) -> Result<Address, String> {
+        // Without replication, such a node relays nothing, and sets its own keys aside later.
+        let is_replicated = status.nodes.iter().any(|node| node.cache.is_some());
+        if status.proxy_only && !is_replicated && self.resp.is_none() {
+            return Err(
+                "this node has joined with --proxy-only, and the cache is not replicated; \
+                        name a node that holds keys with --server"
+                    .into(),
+            );
+        }
+
         let port = status.redis_port.as_ref();
         let text = match (&self.resp, admin.server(), port.map(|port| port.address)) {
             (Some(text), ..) => text.clone(),

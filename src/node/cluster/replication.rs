@@ -339,6 +339,11 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_control_plane_recognizes_a_dropped_copy() {
+        assert_eq!(dataplane::replication::LACKS_MEMORY, CacheStatus::LACKS_MEMORY);
+    }
+
+    #[test]
     fn an_announced_plaintext_port_is_completed_by_the_tls_port() {
         for (announced, plain, tls, expected) in [
             ("a:16379", "0.0.0.0:6379", "0.0.0.0:6380", Some(6380)),

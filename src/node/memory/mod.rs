@@ -13,6 +13,7 @@ use driver::Waker;
 use host_info::memory::{MemoryGauge, MemoryReading};
 use jobs::{JobService, TASK_MEMORY};
 use shards::settings::Settings;
+use store::persistence::Persistence;
 
 use crate::node::startup::budgets::MemoryBudgets;
 use crate::node::startup::shard_threads::ShardThreads;
@@ -69,6 +70,7 @@ impl MemoryMonitor {
             shards: shards.handles.clone(),
             wakers: shards.wakers.clone(),
             settings: shards.settings.clone(),
+            persistence: shards.snapshots.clone(),
             jobs,
             monitor: monitor.clone(),
             policy: Policy::default(),
@@ -93,6 +95,7 @@ struct Watch {
     shards: Arc<[Arc<ShardHandle>]>,
     wakers: Vec<Waker>,
     settings: Publisher<Settings>,
+    persistence: Option<Arc<Persistence>>,
     jobs: Arc<JobService>,
     monitor: MemoryMonitor,
     policy: Policy,
@@ -149,6 +152,9 @@ impl Watch {
             http.connections.get() * HTTP_CONNECTION_BYTES + http.pending.get()
         });
 
+        // What grows while the keys load is theirs, even if visitors are already connected.
+        let is_loading = self.persistence.as_ref().is_some_and(|it| it.loading.get().is_some());
+
         // The tasks are behind a lock of the scheduler.
         let is_high = reading.used >= reading.mark(HIGH_MARK);
         let tasks = if is_high { self.jobs.usage().task_memory } else { 0 };
@@ -161,7 +167,7 @@ impl Watch {
             elapsed,
             tasks,
             redis_clients: self.sum(ShardHandle::redis_client_bytes),
-            max_http,
+            max_http: if is_loading { 0 } else { max_http },
         }
     }
 

@@ -7,12 +7,19 @@ use std::time::Duration;
 use dataplane::shard::MemoryLimits;
 use host_info::memory::MemoryReading;
 
+use super::INTERVAL;
+
 const LARGEST_MARK: u64 = 950;
 /// A replica accepts keys up to here, so that those of an equal primary always fit.
 const REPLICA_MARK: u64 = 960;
 const OTHERS_MARK: u64 = 970;
-/// No write begins that could end beyond this mark, whatever the heap has freed.
+/// The keys do not grow beyond this mark, whatever the heap has freed.
 const LAST_MARK: u64 = 980;
+/// From here, even a cache that evicts refuses writes until it has made room.
+const EMERGENCY_MARK: u64 = 990;
+/// Below that mark, the ceiling is at most this fraction below the keys, per [`INTERVAL`]. The shards'
+/// slack covers twice as much, so a cache that evicts shrinks by 2 % a second and takes all writes.
+const SHRINK_DIVISOR: u64 = 512;
 /// Refusing a consumer that holds less would not help.
 const NOTABLE_SHARE: u64 = 20;
 /// On a larger machine, the room beyond each mark is that of this size: 4 GiB at 95 %.
@@ -54,7 +61,7 @@ pub(super) struct Decision {
 #[derive(Debug, Default)]
 pub(super) struct Policy {
     peak: Peak,
-    /// The least memory so far that no gauge accounts for, which the process always needs.
+    /// The memory that no gauge accounts for, and that HTTP connections do not hold.
     baseline: Option<u64>,
     /// The memory of other programs, without their short peaks.
     usual_foreign: Option<u64>,
@@ -94,8 +101,11 @@ impl Policy {
 
         let rest =
             reading.own.saturating_sub(freed + keys + tasks + redis_clients + response_cache);
-        let baseline = *self.baseline.insert(self.baseline.unwrap_or(rest).min(rest));
-        let http_bytes = (rest - baseline).min(sample.max_http);
+        // What the open connections cannot hold, such as the overhead of loaded keys, is not charged
+        // to later ones.
+        let lowest = rest.saturating_sub(sample.max_http);
+        let baseline = *self.baseline.insert(self.baseline.unwrap_or(rest).clamp(lowest, rest));
+        let http_bytes = rest - baseline;
 
         let foreign = reading.used.saturating_sub(reading.own);
         let usual_foreign = self.follow_foreign(foreign, sample);
@@ -150,7 +160,15 @@ fn key_ceiling(sample: &Sample, used: u64, end: u64) -> u64 {
     let last_room = room_to(threshold(sample.reading, LAST_MARK), sample.reading.used);
     let room = room_to(end, used).min(last_room);
 
-    (i128::from(sample.limited_keys) + room / 2).max(1) as u64
+    let ceiling = (i128::from(sample.limited_keys) + room / 2).max(1) as u64;
+    if sample.reading.used >= threshold(sample.reading, EMERGENCY_MARK) {
+        return ceiling;
+    }
+
+    // Evicted keys stay resident until the next trim, so each sample would ask for the same again.
+    let intervals = sample.elapsed.div_duration_f64(INTERVAL).min(1.0);
+    let max_shrink = (sample.limited_keys / SHRINK_DIVISOR) as f64 * intervals;
+    ceiling.max(sample.limited_keys - max_shrink as u64)
 }
 
 #[cfg(test)]
@@ -198,6 +216,24 @@ mod tests {
         let decision = started().decide(&Sample { reading, ..sample(550, 580) });
 
         assert!(!decision.limits.is_replica_full);
+    }
+
+    #[test]
+    fn the_ceiling_falls_slowly_until_the_memory_is_about_to_end() {
+        let ceiling = |resident| started().decide(&sample(800, resident)).limits.key_ceiling / MB;
+
+        assert_eq!(ceiling(985), 798);
+        assert_eq!(ceiling(990), 780);
+    }
+
+    #[test]
+    fn visitors_are_not_charged_for_memory_that_was_used_before_they_came() {
+        let mut policy = started();
+        policy.decide(&sample(850, 970));
+
+        let decision = policy.decide(&Sample { max_http: 80 * MB, ..sample(850, 972) });
+        assert_eq!(decision.http_bytes, 2 * MB);
+        assert!(!decision.limits.refuses_http);
     }
 
     #[test]

@@ -2,12 +2,16 @@
 //!
 //! The values are sums of gauges that the shards keep anyway, so requests pay nothing for them.
 
+use std::fs;
+use std::path::Path;
 use std::sync::Arc;
 
 use controlplane::admin::exposition::Page;
 use controlplane::stats::{Budget, Resources};
 use dataplane::publish::Publisher;
+use dataplane::replication::Replication;
 use dataplane::shard::ShardHandle;
+use dataplane::storage::directory::{JOURNAL, SNAPSHOTS};
 use host_info::descriptors;
 use jobs::{JobRefusals, JobService};
 use proxy::{ActiveConfig, BodyStorage, ProxyError};
@@ -25,6 +29,7 @@ pub(crate) struct BudgetMeter {
     bodies: Arc<BodyStorage>,
     served: Publisher<ActiveConfig>,
     memory: MemoryMonitor,
+    replication: Arc<Replication>,
     /// Number of file descriptors left for connections.
     max_connections: u64,
 }
@@ -55,11 +60,12 @@ impl BudgetMeter {
         bodies: Arc<BodyStorage>,
         served: Publisher<ActiveConfig>,
         memory: MemoryMonitor,
+        replication: Arc<Replication>,
         max_connections: u64,
     ) -> Self {
         let shards = threads.handles.to_vec();
         let settings = threads.settings.clone();
-        Self { shards, settings, jobs, bodies, served, memory, max_connections }
+        Self { shards, settings, jobs, bodies, served, memory, replication, max_connections }
     }
 
     pub(super) fn memory_report(&self) -> MemoryReport {
@@ -145,6 +151,7 @@ impl BudgetMeter {
         let client_limit = self.settings.subscribe().get().client_memory_limit();
         let responses = self.shards[0].response_cache.usage();
         let jobs = self.jobs.usage();
+        let backlog = self.replication.status().map_or(0, |it| it.progress.backlog_bytes);
 
         vec![
             row(Budget::ALL, process.used_bytes).limit(process.limit_bytes),
@@ -153,6 +160,7 @@ impl BudgetMeter {
                 .limit(client_limit)
                 .refused(refused.redis_memory),
             row("http_clients", self.memory_report().http_bytes).refused(refused.http_memory),
+            row("backlog", backlog),
             row("response_cache", responses.used_bytes).limit(responses.limit_bytes),
             row("spool", self.sum(|it| it.protocols.http.spool_memory.get()))
                 .limit(self.bodies.settings().spool_memory),
@@ -199,6 +207,14 @@ impl BudgetMeter {
             row("job_output", self.jobs.usage().output_bytes).refused(refused.job_output),
         ]
     }
+}
+
+/// The size of the journal and the snapshots in the data directory `root`.
+pub(super) fn journal_bytes(root: &Path) -> u64 {
+    let directories = [JOURNAL, SNAPSHOTS].map(|name| fs::read_dir(root.join(name)));
+    let files = directories.into_iter().flatten().flatten();
+
+    files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum()
 }
 
 /// Writes the metrics `corelane_budget_*`.

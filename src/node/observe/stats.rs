@@ -204,7 +204,11 @@ impl NodeStatsSource {
 
     pub(super) fn budgets(&self, resources: &Resources) -> Vec<Budget> {
         let earlier = self.recorder().oldest().refusals;
-        self.budgets.budgets(resources, &earlier)
+        let mut budgets = self.budgets.budgets(resources, &earlier);
+
+        let journal = self.data_dir.as_deref().map_or(0, super::budgets::journal_bytes);
+        budgets.push(Budget::new(Budget::DISK, "journal", journal));
+        budgets
     }
 
     /// Whether `policy` will find keys to evict when the cache reaches `maxmemory`. While the cache

@@ -114,8 +114,15 @@ impl DataPlaneSetup {
         let memory = MemoryMonitor::start(&shards, jobs.service.clone())
             .map_err(|error| format!("cannot start a thread: {error}"))?;
         let service = jobs.service.clone();
-        let budgets =
-            BudgetMeter::new(&shards, service, bodies, served.clone(), memory, max_connections);
+        let budgets = BudgetMeter::new(
+            &shards,
+            service,
+            bodies,
+            served.clone(),
+            memory,
+            replication.clone(),
+            max_connections,
+        );
 
         let tasks = Arc::new(tasks);
         let data_plane = DataPlane {

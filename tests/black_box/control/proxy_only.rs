@@ -39,6 +39,13 @@ fn a_proxy_only_node_gets_no_vote_and_no_keys_until_it_is_removed() {
         refused(first.admin, &["cluster", "promote", "2"]).contains("--proxy-only")
     });
 
+    eventually("it is no place for the keys of a backup", SOON, || {
+        let backup = dir.path("backup").display().to_string();
+        status(&proxy)["proxyOnly"] == true
+            && refused(proxy.admin, &["cluster", "backup", "--all", &backup])
+                .contains("--proxy-only")
+    });
+
     let too_many = run_with(first.admin, &["apply", "-f", "-"], &keyspace(3));
     assert!(!too_many.good, "{}", too_many.out);
     apply_soon(first.admin, &keyspace(2));

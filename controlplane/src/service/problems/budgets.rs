@@ -38,14 +38,21 @@ fn cause(budgets: &[Budget], keys_lack_memory: bool) -> Option<String> {
     let first = budgets.first().filter(|_| !refused.is_empty())?;
     let mut cause = format!("lacks {}, and has refused {}", first.resource, refused.join(", "));
 
-    // On the disk and in memory, much belongs to no listed consumer.
-    let total = all.map_or(0, |all| all.used);
-    let largest = budgets.iter().filter(|it| it.consumer != Budget::ALL).max_by_key(|it| it.used);
-    if let Some(largest) = largest.filter(|it| it.used > total / 4) {
-        let used = largest.format(largest.used);
-        cause += &format!("; the largest holder is {}, with {used}", largest.consumer);
-    }
+    cause.extend(largest_holder(budgets, &first.resource));
     Some(cause)
+}
+
+/// The end of a cause that names the largest holder of `resource`, if that holds a notable part.
+pub(super) fn largest_holder(budgets: &[Budget], resource: &str) -> Option<String> {
+    let rows = || budgets.iter().filter(|it| it.resource == resource);
+    let total = rows().find(|it| it.consumer == Budget::ALL).map_or(0, |all| all.used);
+    let largest = rows().filter(|it| it.consumer != Budget::ALL).max_by_key(|it| it.used)?;
+
+    // On the disk and in memory, much belongs to no listed consumer.
+    (largest.used > total / 4).then(|| {
+        let used = largest.format(largest.used);
+        format!("; the largest holder is {}, with {used}", largest.consumer)
+    })
 }
 
 #[cfg(test)]

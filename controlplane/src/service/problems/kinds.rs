@@ -66,7 +66,7 @@ kinds! {
     CLOCK_SKEW "clock_skew" Warning: "Synchronize the clocks of all nodes with NTP.";
     REPLICATION "replication" Warning: "Wait before you stop another node. If it lasts, start the missing node or read its log.";
     REPLICA_SLOW "replica_slow" Warning: "Check the node's disk, CPU and network. The warning ends when it has kept up for 5 to 60 s.";
-    REPLICA_TOO_SMALL "replica_too_small" Warning: "Raise maxmemory of the replica to that of its primary.";
+    REPLICA_TOO_SMALL "replica_too_small" Warning: "Give the replica the memory and the maxmemory of its primary.";
     REMOTE_CLUSTER_DOWN "remote_cluster_down" Warning: "Start that cluster, or repair the network or the token. If it is gone for good, delete its RemoteCluster.";
     STANDBY "standby" Warning: "Correct the cause that is named. Until then the standby's copy gets older.";
     STANDBY_TOO_SMALL "standby_too_small" Warning: "Raise maxmemory of the standby to that of its source.";

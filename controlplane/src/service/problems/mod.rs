@@ -118,6 +118,7 @@ impl Observations {
         }
 
         let mut problems = self.cluster_problems();
+        problems.extend(self.spread_crashes());
         problems.extend(self.slow_replicas());
         problems.extend(self.lost_safety());
         problems.extend(precautions::problems(&self.status.nodes, self.now));
@@ -277,6 +278,27 @@ impl Observations {
         problems
     }
 
+    /// A crash loop that no single node shows, because it follows a role from node to node.
+    fn spread_crashes(&self) -> Option<Problem> {
+        let crashes: BTreeMap<&String, u32> = self
+            .health
+            .iter()
+            .filter_map(|(name, health)| Some((name, health.as_ref()?.recent_crashes)))
+            .filter(|(_, count)| *count > 0)
+            .collect();
+        let total: u32 = crashes.values().sum();
+        let highest = *crashes.values().max()?;
+
+        // One crash of each node is a single event, such as a power cut.
+        if total < node::CRASH_LOOP || !(2..node::CRASH_LOOP).contains(&highest) {
+            return None;
+        }
+
+        let cause = format!("its nodes have crashed {total} times in ten minutes");
+        let nodes = crashes.into_keys().cloned().collect();
+        Some(Problem { nodes, ..kinds::NODE_RESTARTING.problem("Cluster", cause) })
+    }
+
     /// The replicas that their primaries report as slow.
     fn slow_replicas(&self) -> impl Iterator<Item = Problem> {
         let caches = self.status.nodes.iter().filter_map(|node| node.cache.as_ref());
@@ -340,13 +362,18 @@ fn node_down(subject: &str, fault: Option<&HandshakeFault>) -> Problem {
 }
 
 fn cache_faults(cache: &CacheStatus) -> Vec<(kinds::Kind, String)> {
-    let mut faults: Vec<_> =
-        cache.problems.iter().map(|it| (kinds::REPLICATION, it.clone())).collect();
+    let kind = |problem: &str| match problem {
+        CacheStatus::LACKS_MEMORY => kinds::REPLICA_TOO_SMALL,
+        _ => kinds::REPLICATION,
+    };
+    let lacks_memory = cache.problems.iter().any(|it| it == CacheStatus::LACKS_MEMORY);
+
+    let mut faults: Vec<_> = cache.problems.iter().map(|it| (kind(it), it.clone())).collect();
     let standby = cache.pairing.as_ref().and_then(|pairing| pairing.problem.clone());
     faults.extend(standby.map(|problem| (kinds::STANDBY, problem)));
     if cache.primary.is_none() {
         faults.push((kinds::CACHE_UNAVAILABLE, "no node serves its Redis clients".into()));
-    } else if cache.role == CacheRole::Replica && !cache.in_sync {
+    } else if cache.role == CacheRole::Replica && !cache.in_sync && !lacks_memory {
         faults.push((kinds::REPLICATION, "replication to it has not caught up".into()));
     }
     faults

@@ -3,7 +3,7 @@
 
 use super::kinds::{self, Kind};
 use super::short_name;
-use crate::api::Problem;
+use crate::api::{Budget, Problem};
 use crate::cluster::health::{DiskStall, NodeHealth, RecentErrors, Resources, Usage};
 use crate::cluster::stats::BackendHealth;
 
@@ -14,7 +14,10 @@ const AMPLE_DISK_BYTES: u64 = 5 << 30;
 /// The same for free inodes.
 const AMPLE_INODES: u64 = 10_000;
 /// The number of crashes in ten minutes from which a node counts as restarting.
-const CRASH_LOOP: u32 = 3;
+pub(super) const CRASH_LOOP: u32 = 3;
+/// The remedy for a cache that the node's memory limits, and not `maxmemory`.
+const MORE_MEMORY: &str =
+    "Delete keys, give the node more memory, or set an eviction policy and a maxmemory that fits.";
 const DAY_SECONDS: u64 = 86_400;
 /// Remaining validity, in seconds, below which a certificate is reported as expiring.
 const CERTIFICATE_WARNING_SECONDS: u64 = 14 * DAY_SECONDS;
@@ -28,6 +31,10 @@ pub(super) fn is_failing(errors: f64, requests: f64) -> bool {
 /// The problems in the report of the node `subject`. `now` is in Unix seconds.
 pub(super) fn problems(subject: &str, health: &NodeHealth, now: u64) -> Vec<Problem> {
     let mut problems = resource_problems(subject, &health.resources);
+    if let Some(disk) = problems.iter_mut().find(|it| it.kind == kinds::DISK_LOW.name) {
+        disk.cause.extend(super::budgets::largest_holder(&health.budgets, Budget::DISK));
+    }
+
     problems.extend(health.disk_stall.map(|stall| stall_problem(subject, stall)));
     problems.extend(error_problems(subject, &health.recent, health.keys_lack_memory));
     problems.extend(super::budgets::problems(subject, health));
@@ -109,7 +116,7 @@ fn resource_problems(subject: &str, resources: &Resources) -> Vec<Problem> {
             process,
             true,
             "the process uses",
-            "of the memory of its machine or cgroup",
+            "of the memory that its machine, cgroup or --memory-limit allows",
         ),
         (kinds::DISK_LOW, disk, !is_disk_ample, "the disk of the data directory is", "full"),
     ];
@@ -163,7 +170,11 @@ fn error_problems(subject: &str, recent: &RecentErrors, keys_lack_memory: bool) 
         let limit = if keys_lack_memory { "the end of the node's memory" } else { "maxmemory" };
         let cause =
             format!("the cache has reached {limit}: {writes} writes got an OOM error {within}");
-        problems.push(kinds::CACHE_FULL.problem(subject, cause));
+        let mut problem = kinds::CACHE_FULL.problem(subject, cause);
+        if keys_lack_memory {
+            problem.remedy = MORE_MEMORY.into();
+        }
+        problems.push(problem);
     }
     if is_failing(recent.auth_unavailable as f64, recent.http.1 as f64) {
         let count = recent.auth_unavailable;

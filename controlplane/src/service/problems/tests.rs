@@ -39,6 +39,25 @@ fn a_replica_with_a_lower_limit_than_its_keys_need_is_reported() {
     let unequal = [node("primary", 500), node("replica", 100), node("replica", 400)];
     assert_eq!(too_small(&unequal), ["replica_too_small Node 2 [2]"]);
     assert!(too_small(&[node("primary", 100), node("replica", 100)]).is_empty());
+
+    let mut dropped = node("replica", 0);
+    dropped.0["cache"]["problems"] = json!([CacheStatus::LACKS_MEMORY]);
+    assert_eq!(too_small(&[node("primary", 0), dropped]), ["replica_too_small Node 2 [2]"]);
+}
+
+#[test]
+fn crashes_are_summed_over_the_cluster() {
+    let restarting = |counts: [u32; 3]| {
+        let nodes = counts.map(|count| (json!({}), json!({"recentCrashes": count})));
+        let mut found = problems(&nodes);
+        found.retain(|problem| problem.starts_with("node_restarting"));
+        found
+    };
+
+    assert_eq!(restarting([2, 0, 1]), ["node_restarting Cluster [1,3]"]);
+    assert_eq!(restarting([3, 0, 1]), ["node_restarting Node 1 [1]"]);
+    assert!(restarting([2, 0, 0]).is_empty());
+    assert!(restarting([1, 1, 1]).is_empty());
 }
 
 #[test]

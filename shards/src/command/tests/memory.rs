@@ -158,6 +158,12 @@ fn an_evicting_cache_goes_on_below_a_ceiling_close_to_maxmemory() {
 
     (0..6_000).for_each(|n| assert_eq!(client.run_line(&format!("SET k{n} {value}")), "+OK"));
     assert!(client.shard.memory_used() < 3_600_000);
+
+    for n in 0..200 {
+        client.shard.memory_ceiling -= 5_000;
+        assert_eq!(client.run_line(&format!("SET later{n} {value}")), "+OK");
+    }
+    assert!(client.shard.memory_used() < 2_600_000);
 }
 
 #[test]
