@@ -36,10 +36,14 @@ use store::persistence::{Durability, LoadProgress, Persistence};
 
 use crate::node::options::{JournalWrites, ServeOptions};
 use crate::node::random::random;
+use crate::node::startup::budgets::MemoryBudgets;
 use crate::node::startup::data_dir;
 use crate::node::startup::preload::PreloadedJournal;
 
 const LOG_TARGET: &str = "corelane::storage";
+
+/// With less memory, the keys load without the I/O executor, whose buffers take about 15 MB.
+const SMALL_MEMORY_BYTES: u64 = 512 << 20;
 
 /// Interval of progress messages while keys load.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -374,12 +378,19 @@ impl StoredKeys {
         let (bulk, recovered) = match self.preloaded.take() {
             Some(journal) => (journal.bulk.clone(), journal.finish()),
             None => {
-                let (bulk, mut progress) = (bulk(), progress_reporter(&persistence));
+                let is_small = MemoryBudgets::of_process().process_limit() < SMALL_MEMORY_BYTES;
+                let reader = if is_small { Bulk::plain(RealDisk) } else { bulk() };
+
+                let mut progress = progress_reporter(&persistence);
                 progress(Progress::default());
                 let recovery =
-                    Recovery::new(&bulk, &path, identity, OnDamage::Refuse, &mut progress);
+                    Recovery::new(&reader, &path, identity, OnDamage::Refuse, &mut progress);
                 let recovered = real_disk::recover(recovery, &mut self.homes);
-                (bulk, recovered)
+
+                if is_small {
+                    dataplane::trim::trim_heap();
+                }
+                (if is_small { bulk() } else { reader }, recovered)
             }
         };
         persistence.loading.set(None);
