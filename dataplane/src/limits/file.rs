@@ -113,7 +113,9 @@ pub(super) fn encode_bucket(bucket: SavedBucket<'_>, saved_us: u64, out: &mut Ve
 
 pub(super) struct QuotaFile {
     path: PathBuf,
-    writer: Option<(mpsc::SyncSender<Save>, JoinHandle<()>)>,
+    writer: Option<(mpsc::SyncSender<Save>, JoinHandle<bool>)>,
+    /// Whether a save was dropped before it reached the writer.
+    has_dropped: bool,
 }
 
 impl QuotaFile {
@@ -128,7 +130,7 @@ impl QuotaFile {
             .map_err(|error| {
                 io::Error::new(error.kind(), format!("{}: {error}", path.display()))
             })?;
-        Ok(Self { path, writer: None })
+        Ok(Self { path, writer: None, has_dropped: false })
     }
 
     pub(super) fn save(&mut self, records: Vec<u8>, saved_us: u64) {
@@ -143,23 +145,28 @@ impl QuotaFile {
             .as_ref()
             .is_none_or(|(sender, _)| sender.try_send((saved_us, records)).is_err())
         {
+            self.has_dropped = true;
             tracing::warn!("the disk is too slow; some usage of quotas is not saved");
         }
     }
 
-    /// Closes the quota file, and waits until all saves are on disk.
-    pub(super) fn close(self) {
-        if let Some((sender, thread)) = self.writer {
+    /// Closes the quota file, and waits for the writer. Returns whether all saves are on disk.
+    pub(super) fn close(self) -> bool {
+        let is_written = self.writer.is_none_or(|(sender, thread)| {
             drop(sender);
-            let _ = thread.join(); // a panic has been reported already
-        }
+            thread.join().unwrap_or(false) // a panic has been reported already
+        });
+
+        is_written && !self.has_dropped
     }
 }
 
-fn write(path: &Path, saves: &mpsc::Receiver<Save>) {
+/// Appends `saves` until their channel closes. Returns whether all of them are on disk.
+fn write(path: &Path, saves: &mpsc::Receiver<Save>) -> bool {
     // The file, and the bytes that may be appended before the next compaction.
     let mut open: Option<(File, usize)> = None;
     let mut was_failing = false;
+    let mut has_dropped = false;
     // Records stay here until they are on the disk.
     let (mut now_us, mut records, mut is_closing) = (0, Vec::new(), false);
     while !is_closing {
@@ -169,7 +176,8 @@ fn write(path: &Path, saves: &mpsc::Receiver<Save>) {
                 records.extend(more);
             }
             Err(mpsc::RecvTimeoutError::Disconnected) => is_closing = true,
-            _ => {}
+            Ok(_) => has_dropped = true,
+            Err(mpsc::RecvTimeoutError::Timeout) => {}
         }
         if records.is_empty() {
             continue;
@@ -191,6 +199,8 @@ fn write(path: &Path, saves: &mpsc::Receiver<Save>) {
             records = Vec::new();
         }
     }
+
+    records.is_empty() && !has_dropped
 }
 
 fn compact(path: &Path, now_us: u64) -> io::Result<(File, usize)> {

@@ -66,15 +66,16 @@ impl Saves {
         self.is_held = true;
     }
 
-    /// Closes the quota file, and writes to `handover` from now on.
+    /// Writes the held records and all further ones to `handover`. The quota file must be closed.
     pub(super) fn hand_over(&mut self, handover: Handover, now: Now) {
         (self.handover, self.is_held) = (Some(handover), false);
-        self.close_file(now);
+        self.write(now);
     }
 
-    /// Writes the remaining records, and waits until the quota file is on disk.
-    pub(super) fn close_file(&mut self, now: Now) {
+    /// Writes the remaining records, and waits until the quota file is on disk. Returns whether
+    /// the file has all records.
+    pub(super) fn close_file(&mut self, now: Now) -> bool {
         self.write(now);
-        self.file.take().into_iter().for_each(QuotaFile::close);
+        self.file.take().is_some_and(QuotaFile::close)
     }
 }

@@ -102,7 +102,8 @@ impl Worker {
                     Step::Close => {
                         self.await_shards(Barrier::Pause);
                         self.await_shards(Barrier::Save);
-                        return self.saves.close_file(self.links.now());
+                        self.saves.close_file(self.links.now());
+                        return;
                     }
                 }
                 let _ = done.send(());
@@ -115,7 +116,16 @@ impl Worker {
     fn detach(&mut self, handover: Handover) {
         self.await_shards(Barrier::Pause);
         self.saves.hold();
-        self.await_shards(if self.saves.has_file() { Barrier::Save } else { Barrier::SaveAll });
+
+        let is_on_disk = self.saves.has_file() && {
+            self.await_shards(Barrier::Save);
+            self.saves.close_file(self.links.now())
+        };
+        // Without a complete file, as on a full disk, the new process needs every bucket.
+        if !is_on_disk {
+            self.await_shards(Barrier::SaveAll);
+        }
+
         self.saves.hand_over(handover, self.links.now());
         self.links.become_guest();
         self.router.become_guest(self.links.now().mono);
