@@ -18,7 +18,7 @@ pub(super) const DNS_PORT: u16 = 15_053;
 pub(super) struct ProxySockets {
     /// The listener for inbound connections; `None` without `--port`.
     pub(super) inbound: Option<TcpListener>,
-    /// The listener for intercepted inbound IPv6 connections in a pod.
+    /// The listener for intercepted inbound IPv6 connections.
     pub(super) inbound_v6: Option<TcpListener>,
     /// One listener for each `--upstream`.
     pub(super) upstreams: Vec<TcpListener>,
@@ -84,7 +84,12 @@ fn listen_inbound(options: &SidecarOptions, spec: &SidecarSpec) -> Result<TcpLis
     let any = |port| SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
     match options.inbound {
         Some(address) => listen("--inbound", address),
-        None if spec.is_transparent => listen("--inbound", any(INBOUND_PORT)),
+        None if spec.is_transparent => listen("--inbound", any(INBOUND_PORT)).map_err(|reason| {
+            format!(
+                "{reason}. --transparent needs this port; if another sidecar has taken it, give \
+                 that one another port with --inbound"
+            )
+        }),
         None => listen_once(any(INBOUND_PORT)).or_else(|_| listen("--inbound", any(0))),
     }
 }
@@ -154,8 +159,23 @@ impl Sockets {
                 Some(address) if address.port() == 0 => SocketAddr::new(address.ip(), bound.port()),
                 address => address.unwrap_or(bound),
             });
-        let inbound_v6 = (spec.token_file.as_ref())
-            .and_then(|_| listen_once((Ipv6Addr::UNSPECIFIED, INBOUND_PORT).into()).ok());
+
+        if spec.is_transparent && bound.is_some_and(|it| it.port() != INBOUND_PORT) {
+            tracing::warn!(
+                "`corelane intercept --port` redirects to port {INBOUND_PORT}, but --inbound has \
+                 another port, so intercepted callers do not reach this sidecar"
+            );
+        }
+
+        // Interception redirects both families, but the machine may have no IPv6.
+        let is_default =
+            bound.is_some_and(|it| it.ip().is_unspecified() && it.port() == INBOUND_PORT);
+        let inbound_v6 = if spec.token_file.is_some() || (spec.is_transparent && is_default) {
+            let address = SocketAddr::from((Ipv6Addr::UNSPECIFIED, INBOUND_PORT));
+            binder.open("inbound v6", || listen_once(address)).ok()
+        } else {
+            None
+        };
 
         let proxy = ProxySockets { inbound, inbound_v6, upstreams, intercepted };
         Ok(Self { proxy, admin, dns, advertised, described, shared: binder.shared })
