@@ -68,6 +68,9 @@ pub(crate) struct SidecarOptions {
     /// that is longer than --drain-timeout. Maximum: 7d.
     #[arg(long, value_name = "DURATION", value_parser = stream_seconds)]
     pub(super) keep_streams: Option<u32>,
+    /// Marks the dry run of an upgrade. Releases that cannot take a sidecar over reject this flag.
+    #[arg(long, hide = true)]
+    pub(super) upgrade_check: bool,
     /// Kernel interface for network I/O.
     #[arg(long, value_enum, default_value_t = DriverFlag::Auto)]
     pub(super) driver: DriverFlag,

@@ -120,6 +120,9 @@ fn start(
         predecessor.report_checked();
         return Ok(());
     }
+    if options.upgrade_check {
+        return Err("--upgrade-check is only for `corelane upgrade`".into());
+    }
 
     let (sender, events) = mpsc::channel();
     let is_signalled = forward_signals(sender.clone())

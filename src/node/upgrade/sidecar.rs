@@ -113,6 +113,8 @@ impl Handover<'_> {
     }
 
     fn offer(&self, purpose: Purpose) -> Offer {
+        let arguments = if purpose == Purpose::Check { check_arguments() } else { None };
+
         Offer {
             purpose,
             program: self.program.into(),
@@ -123,9 +125,16 @@ impl Handover<'_> {
             replaced_settings: Default::default(),
             failing_endpoints: None,
             journal_end: None,
-            arguments: None,
+            arguments,
         }
     }
+}
+
+/// The arguments of the dry run; `None` if one is not UTF-8. Without the added flag, a binary that
+/// knows no upgrades of sidecars would start a second sidecar.
+fn check_arguments() -> Option<Vec<String>> {
+    let own = std::env::args_os().skip(1).map(|argument| argument.into_string().ok());
+    own.chain([Some("--upgrade-check".to_owned())]).collect()
 }
 
 impl NewProcess {
