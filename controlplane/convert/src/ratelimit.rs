@@ -13,6 +13,8 @@ use crate::yaml::{list, map, quoted, texts};
 use crate::{Conversion, ConvertError};
 
 const MAX_NAME_BYTES: usize = 63;
+/// The highest `rate` of a limit.
+const MAX_RATE: u64 = 4_294_967_294;
 /// Fields that only name the service's own metrics.
 const METRIC_FIELDS: [&str; 2] = ["detailed_metric", "value_to_metric"];
 /// The periods of the units. That service's months and years have fixed lengths.
@@ -72,13 +74,15 @@ struct Converter {
     documents: Vec<String>,
     /// The parts that change behaviour and are not converted.
     unconverted: Vec<String>,
+    /// Adjustments that still count as converted.
+    notes: Vec<String>,
 }
 
 /// Converts a file, and prints everything that was not converted to standard error.
 pub(super) fn run(file: &Path, text: &str) -> Result<Conversion, ConvertError> {
     let mut converter = Converter::default();
     let outcome = converter.convert_file(text);
-    for message in &converter.unconverted {
+    for message in converter.notes.iter().chain(&converter.unconverted) {
         eprintln!("{}: {message}", file.display());
     }
 
@@ -186,6 +190,10 @@ impl Converter {
         };
         let rate =
             rate.ok_or_else(|| invalid(format!("{path}requests_per_unit"), "a whole number"))?;
+        if rate > MAX_RATE {
+            self.notes.push(format!("{path}requests_per_unit: lowered to the maximum, {MAX_RATE}"));
+        }
+        let rate = rate.min(MAX_RATE);
 
         let entry = |entry: &Entry| {
             map([
@@ -219,6 +227,17 @@ impl Converter {
     fn write_policies(&mut self) {
         let Domain { name, enforced, shadowed } = std::mem::take(&mut self.domain);
         let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+        let policy_name = |prefix: &str| {
+            unique_name(&format!("{prefix}-{}", name.to_lowercase()), is_allowed, &name)
+        };
+
+        // A policy needs a limit, so an empty one cannot replace that of an earlier conversion.
+        let hint = if enforced.is_empty() || shadowed.is_empty() {
+            let omitted = policy_name(if enforced.is_empty() { "ratelimit" } else { "shadow" });
+            format!("# If an earlier conversion has made the policy {omitted}, delete it first.\n")
+        } else {
+            String::new()
+        };
 
         for (limits, prefix, dry_run) in
             [(enforced, "ratelimit", ""), (shadowed, "shadow", "  dryRun: true\n")]
@@ -227,10 +246,10 @@ impl Converter {
                 continue;
             }
 
-            let name = unique_name(&format!("{prefix}-{}", name.to_lowercase()), is_allowed, &name);
+            let name = policy_name(prefix);
             self.documents.push(format!(
                 "apiVersion: corelane.dev/v1\nkind: RateLimitPolicy\nmetadata: {{name: {name}}}\n\
-                 spec:\n{dry_run}  limits:\n{}",
+                 {hint}spec:\n{dry_run}  limits:\n{}",
                 limits.concat()
             ));
         }
