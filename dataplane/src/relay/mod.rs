@@ -53,6 +53,9 @@ pub(crate) const ACCEPTED: u8 = b'+';
 /// The last frame on a proxy port's link before a handover: no request without a reply has been
 /// executed, or will be. It is a blob error, which no script can return.
 pub(crate) const LINK_DRAINED: &[u8] = b"!7\r\nDRAINED\r\n";
+/// The last frame on a proxy port's link for subscriptions whose messages the primary has discarded.
+/// It is a push, which a proxy of an older release ignores.
+pub(crate) const LINK_EVICTED: &[u8] = b">1\r\n$7\r\nevicted\r\n";
 const TOO_MANY_CLIENTS: u8 = b'-';
 
 /// How long a new Redis client waits for a reachable cache primary.
@@ -164,6 +167,25 @@ impl Relay {
                 self.release_client(cx, client);
             }
         }
+    }
+
+    /// Ends all clients without waiting for the primary's replies. Returns their number.
+    pub(crate) fn abort_clients<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> usize {
+        let clients = self.piped_clients();
+
+        for client in &clients {
+            self.abandon_client(cx, *client);
+        }
+        clients.len()
+    }
+
+    /// Ends a client whose replies have not come. Its link is reset, because the primary would still
+    /// run its paused commands after EOF.
+    fn abandon_client<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let Some(link) = self.pipe(key).map(|pipe| pipe.other) else { return };
+
+        cx.driver.reset(link);
+        self.release_client(cx, key);
     }
 
     /// Closes the links that no primary has accepted yet. Their clients wait again.
@@ -348,7 +370,12 @@ impl Relay {
 
         match pipe.renewed_timeout(cx.driver.send_pending(key)) {
             Some(timeout) => self.set_deadline(key, cx.now.mono.after(timeout)),
-            None => self.release_client(cx, key),
+            None => {
+                tracing::warn!(
+                    "closed a relayed Redis client whose last commands may have taken effect without a reply"
+                );
+                self.abandon_client(cx, key);
+            }
         }
     }
 

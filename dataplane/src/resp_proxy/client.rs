@@ -18,6 +18,7 @@ use super::round::{LinkKind, RETRY_INTERVAL, Round, RoundError};
 use super::routes::{Node, Routes};
 use super::session::Session;
 use crate::relay::send_buffer::SendBuffer;
+use crate::resp_server::ClientBudget;
 use crate::shard::Context;
 
 /// Size of a client's unsent replies above which the Redis proxy stops running its commands.
@@ -47,6 +48,8 @@ pub(super) enum CloseReason {
     QueryTooLarge,
     #[error("the clients exceed maxmemory-clients")]
     Evicted,
+    #[error("a primary has discarded its messages at a memory limit")]
+    LostMessages,
     #[error("it does not read its replies")]
     NotReading,
     #[error(transparent)]
@@ -121,9 +124,12 @@ impl Client {
         }
     }
 
-    /// The bytes that count against `maxmemory-clients`.
-    pub(super) fn memory(&self) -> usize {
-        self.input.len() + self.round.memory() + self.output.len() + self.session.memory()
+    /// Reports the bytes that count against `maxmemory-clients`.
+    pub(super) fn report_memory(&self, budget: &mut ClientBudget) {
+        let output = self.output.len();
+        let bytes = self.input.len() + self.round.memory() + output + self.session.memory();
+
+        budget.update_proxied(self.key, bytes, output, !self.session.subscriptions.is_empty());
     }
 
     /// Runs a client of the Redis proxy: replies to its completed commands, forwards further ones
@@ -134,6 +140,10 @@ impl Client {
         links: &mut Links,
         routes: &Routes,
     ) -> Result<NextWake, CloseReason> {
+        if self.session.subscriptions.has_lost_messages {
+            return Err(CloseReason::LostMessages);
+        }
+
         let has_more = self.run_rounds(cx, links, routes)?;
         self.output.flush(cx.driver, self.key);
         self.limit_input(cx)?;

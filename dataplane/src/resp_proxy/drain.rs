@@ -80,10 +80,15 @@ impl RespProxy {
         drained.into_iter().for_each(|key| self.close(cx, key, CloseReason::Drained));
     }
 
-    /// Ends all clients without waiting for their commands.
-    pub(crate) fn abort_clients<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        let keys: Vec<ConnKey> = self.requesters.clients.iter().map(Keyed::key).collect();
+    /// Ends all clients without waiting for their commands. Returns how many awaited a reply.
+    pub(crate) fn abort_clients<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> usize {
+        let clients = &self.requesters.clients;
+        let in_doubt = clients.iter().filter(|client| client.round.is_waiting()).count();
+        let keys: Vec<ConnKey> = clients.iter().map(Keyed::key).collect();
 
+        self.links.reset_pending(cx.driver);
         keys.into_iter().for_each(|key| self.close(cx, key, CloseReason::Drained));
+
+        in_doubt
     }
 }

@@ -11,8 +11,8 @@ use shards::time::Nanos;
 use super::frames::put_request;
 use super::routes::Node;
 use super::subscriptions::is_key_event;
-use crate::relay::ClientKind;
 use crate::relay::primary_link::{LinkError, Login, PrimaryLink, Received};
+use crate::relay::{ClientKind, LINK_EVICTED};
 
 /// Maximum size of one reply from a primary to the Redis proxy. A larger one closes the connection
 /// to that primary.
@@ -112,6 +112,8 @@ pub(super) enum Delivery<'a> {
     Reply(Requester, &'a [u8]),
     /// A Pub/Sub push for a subscriber.
     Push(ConnKey, &'a [u8]),
+    /// The primary has discarded messages for this subscriber.
+    Evicted(ConnKey),
 }
 
 pub(super) struct Link {
@@ -167,6 +169,7 @@ impl Link {
         let (subscriber, only_key_events) = (self.subscriber(), self.role.has_only_key_events());
         let received = self.pipeline.receive(bytes, |frame| match (frame, subscriber) {
             (Received::Reply(requester, reply), _) => deliver(Delivery::Reply(requester, reply)),
+            (Received::Push(LINK_EVICTED), Some(client)) => deliver(Delivery::Evicted(client)),
             // A primary of an older release also sends the messages of PUBLISH.
             (Received::Push(push), Some(client)) if !only_key_events || is_key_event(push) => {
                 deliver(Delivery::Push(client, push));

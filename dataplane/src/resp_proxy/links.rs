@@ -151,6 +151,23 @@ impl Links {
         Some(link)
     }
 
+    /// Resets the connections to other nodes on which commands of clients await their replies. After
+    /// EOF, a primary would still run those that it has paused.
+    pub(super) fn reset_pending(&mut self, driver: &mut impl Driver) {
+        let is_pending = |link: &&Link| {
+            link.node != Node::Local
+                && matches!(link.role, LinkRole::Commands(_))
+                && link.pipeline.has_pending()
+        };
+        let keys: Vec<ConnKey> =
+            self.table.iter().filter(is_pending).map(|link| link.key).collect();
+
+        for key in keys {
+            driver.reset(key);
+            self.close(driver, key);
+        }
+    }
+
     /// Returns the connections to primaries that must be closed: those whose connect or idle
     /// timeout has expired, and those to nodes that are no longer reachable primaries.
     pub(super) fn expired(&mut self, routes: &Routes, now: Nanos) -> Vec<ConnKey> {

@@ -37,7 +37,7 @@ use crate::shard::message::AcceptedConn;
 use crate::shard::{Context, LastOutput};
 use client::{Client, CloseReason, NextWake};
 use definition_sync::DefinitionSync;
-use driver::conn::{Keyed, Table};
+use driver::conn::Table;
 use driver::{ConnKey, Driver, Event, Owner, Wait};
 pub(crate) use filters::FilterClient;
 use link::{Delivery, RequestFailure, Requester};
@@ -160,6 +160,9 @@ impl RespProxy {
                     client.session.subscriptions.receive(push, &mut client.output.queued);
                 }
             }),
+            Delivery::Evicted(client) => requesters.update(client, |client| {
+                client.session.subscriptions.has_lost_messages = true;
+            }),
         };
         let handled = match event {
             Event::Received(_, buffer) => link.receive(cx.driver.bytes(buffer), &mut deliver),
@@ -223,7 +226,9 @@ impl RespProxy {
             CloseReason::Round(RoundError::Denied) => &stats.closed_killed,
             CloseReason::Evicted => &stats.closed_evicted,
             CloseReason::QueryTooLarge => &stats.closed_query,
-            CloseReason::NotReading | CloseReason::Round(_) => &stats.closed_output,
+            CloseReason::NotReading | CloseReason::LostMessages | CloseReason::Round(_) => {
+                &stats.closed_output
+            }
         };
         counter.add(1);
         tracing::warn!(%reason, "closed a client of the proxy port");
@@ -268,11 +273,11 @@ impl RespProxy {
         let Requesters { clients, runnable, .. } = &self.requesters;
         if budget.take_proxied_recount() {
             for client in clients.iter() {
-                budget.update_proxied(client.key(), client.memory(), client.output.len());
+                client.report_memory(budget);
             }
         } else if budget.is_enabled() {
             for client in runnable[..advanced].iter().filter_map(|key| clients.peek(*key)) {
-                budget.update_proxied(client.key(), client.memory(), client.output.len());
+                client.report_memory(budget);
             }
         }
     }

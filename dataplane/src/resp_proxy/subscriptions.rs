@@ -56,6 +56,8 @@ pub(super) struct Subscriptions {
     held: Option<Vec<u8>>,
     /// Whether a primary may have lost some of the subscriptions.
     pub(super) needs_renewal: bool,
+    /// Whether a primary has discarded messages. Only a disconnect can tell the client.
+    pub(super) has_lost_messages: bool,
     /// Whether the client has asked for key events by name, and not only with a pattern such as `*`.
     /// Only then is a replica set that is down an error.
     pub(super) needs_all_sets: bool,

@@ -30,6 +30,13 @@ pub(super) const LONG_REPLY_BYTES: usize = 64 << 10;
 const CHECK_INTERVAL_NS: u64 = 10_000_000;
 /// How long clients may take to read their replies while the node is above the budget.
 const READ_TIME: Nanos = millis(200);
+/// How long publishers wait for subscribers that keep reading.
+const MAX_PUBLISHER_HOLD: Nanos = millis(5_000);
+/// Replaces [`MAX_PUBLISHER_HOLD`] while all commands are held.
+const MAX_FULL_HOLD: Nanos = millis(1_000);
+/// Time without progress after which the kernel is asked what a subscriber has received. A send
+/// only continues once megabytes of the socket's buffer are free.
+const DELIVERY_POLL_DELAY: Nanos = millis(20);
 /// Minimum interval between two counts of all clients.
 const RECOUNT_INTERVAL: Nanos = millis(2);
 /// All commands wait once an excess has grown by the budget divided by this value.
@@ -64,7 +71,8 @@ impl Charge {
             return Self::default();
         }
 
-        let input = conn.input.held() + conn.input.backlog.len() + conn.blocked_memory();
+        let received = conn.input.held() + conn.input.backlog.len();
+        let input = received - conn.read_ahead() + conn.blocked_memory();
         let output = conn.pending_output() + conn.reply.blobs.len() * REFERENCE_BYTES;
 
         Self::new(conn, input + conn.session.memory() + output, conn.pending_large_values())
@@ -84,6 +92,29 @@ struct Excess {
     since: Nanos,
     /// The node's usage at the start.
     first_usage: usize,
+    /// When the largest client was last found to be a subscriber that reads.
+    subscriber_read_at: Nanos,
+}
+
+impl Excess {
+    fn is_new(&self, now: Nanos) -> bool {
+        now.since(self.since) < READ_TIME
+    }
+
+    fn holds_publishers(&self, now: Nanos) -> bool {
+        now.since(self.since.max(self.subscriber_read_at)) < READ_TIME
+    }
+
+    /// Keeps publishers waiting for a subscriber that reads. Returns `false` once its time is up.
+    fn wait_for_subscriber(&mut self, hold: Hold, now: Nanos) -> bool {
+        let max_hold = if hold == Hold::All { MAX_FULL_HOLD } else { MAX_PUBLISHER_HOLD };
+        let has_time = now.since(self.since) < max_hold;
+
+        if has_time {
+            self.subscriber_read_at = now;
+        }
+        has_time
+    }
 }
 
 /// The memory of one shard's clients. Nothing is counted without a budget.
@@ -127,6 +158,9 @@ struct ProxiedClient {
     output: usize,
     /// The first check during an excess after which `output` has not shrunk.
     stalled_since: Option<Nanos>,
+    is_subscriber: bool,
+    /// The bytes that a subscriber had not acknowledged at the last check.
+    undelivered: usize,
 }
 
 impl ProxiedClients {
@@ -135,6 +169,24 @@ impl ProxiedClients {
         for client in self.clients.iter_mut().flatten().filter(|client| client.output > 0) {
             client.stalled_since.get_or_insert(now);
         }
+    }
+
+    /// Restarts the time to read for subscribers that have received a part of their send buffer.
+    fn poll_subscribers(&mut self, driver: &impl Driver, now: Nanos) {
+        for client in self.clients.iter_mut().flatten().filter(|client| client.is_subscriber) {
+            if client.stalled_since.is_none_or(|since| now.since(since) < DELIVERY_POLL_DELAY) {
+                continue;
+            }
+
+            let undelivered = driver.send_pending(client.key) + driver.unacknowledged(client.key);
+            if std::mem::replace(&mut client.undelivered, undelivered) != undelivered {
+                client.stalled_since = Some(now);
+            }
+        }
+    }
+
+    fn is_subscriber(&self, key: ConnKey) -> bool {
+        matches!(self.clients.get(key.index as usize), Some(Some(client)) if client.is_subscriber)
     }
 
     /// Whether `key` is a client that mostly holds replies, and has not had the time to read them.
@@ -149,7 +201,13 @@ impl ProxiedClients {
 impl ClientBudget {
     /// Records the memory of a client of the proxy port, of which `output` is in its send buffer.
     #[inline]
-    pub(crate) fn update_proxied(&mut self, key: ConnKey, bytes: usize, output: usize) {
+    pub(crate) fn update_proxied(
+        &mut self,
+        key: ConnKey,
+        bytes: usize,
+        output: usize,
+        is_subscriber: bool,
+    ) {
         if !self.is_enabled() {
             return;
         }
@@ -163,7 +221,9 @@ impl ClientBudget {
         let previous = self.proxied.clients[index];
         let stalled_since =
             previous.filter(|it| it.output <= output).and_then(|it| it.stalled_since);
-        self.proxied.clients[index] = Some(ProxiedClient { key, charge, output, stalled_since });
+        let undelivered = previous.map_or(0, |it| it.undelivered);
+        self.proxied.clients[index] =
+            Some(ProxiedClient { key, charge, output, stalled_since, is_subscriber, undelivered });
 
         self.total -= previous.map_or(0, |it| it.charge.bytes);
         self.add(charge);
@@ -345,11 +405,15 @@ impl ClientBudget {
         }
 
         let usage = self.usage(others);
-        let excess = self.excess.get_or_insert(Excess { since: now, first_usage: usage });
+        let excess = self.excess.get_or_insert(Excess {
+            since: now,
+            first_usage: usage,
+            subscriber_read_at: now,
+        });
 
         if usage > excess.first_usage.max(self.limit) + self.limit / GROWTH_DIVISOR {
             Hold::All
-        } else if now.since(excess.since) < READ_TIME {
+        } else if excess.holds_publishers(now) {
             Hold::Publishers
         } else {
             // A client that is reading a long reply must not stop all publishers.
@@ -490,10 +554,17 @@ impl RespServer {
     }
 
     fn evict_clients<D: Driver>(&mut self, cx: &mut Context<'_, D>, hold: Hold) {
+        let now = cx.now.mono;
+
         // The time to read runs for all clients at once, so that stuck ones cause only one hold.
-        self.client_budget.proxied.watch_outputs(cx.now.mono);
+        self.client_budget.proxied.watch_outputs(now);
+        self.client_budget.proxied.poll_subscribers(&*cx.driver, now);
         for conn in self.conns.iter_mut().filter(|conn| conn.send.in_flight() > 0) {
-            conn.send.look(cx.driver, conn.key, cx.now.mono);
+            if !conn.session.is_subscriber() {
+                conn.send.look(cx.driver, conn.key, now);
+            } else if now.since(conn.send.since()) >= DELIVERY_POLL_DELAY {
+                conn.send.poll_delivery(&*cx.driver, conn.key, now);
+            }
         }
 
         let clients = self.conns.iter().map(|conn| (conn.key, Charge::of(conn)));
@@ -509,7 +580,7 @@ impl RespServer {
             if self.client_budget.release_proxied(key) {
                 self.client_budget.proxied.evicted.push(key);
             } else {
-                self.close(cx, key, Reason::Evicted);
+                self.close_for_limit(cx, key, Reason::Evicted);
             }
 
             // The client may have had the last reference to a value.
@@ -523,9 +594,15 @@ impl RespServer {
     fn may_still_read<D: Driver>(&mut self, cx: &Context<'_, D>, key: ConnKey, hold: Hold) -> bool {
         let now = cx.now.mono;
         let Some(excess) = &mut self.client_budget.excess else { return false };
-        let is_new_excess = now.since(excess.since) < READ_TIME;
+        let is_new_excess = excess.is_new(now);
         let Some(conn) = self.conns.peek(key) else {
-            return is_new_excess && self.client_budget.proxied.may_still_read(key, now);
+            let proxied = &self.client_budget.proxied;
+            if !proxied.may_still_read(key, now) {
+                return false;
+            }
+
+            return proxied.is_subscriber(key) && excess.wait_for_subscriber(hold, now)
+                || is_new_excess;
         };
 
         // Reading does not free requests, transactions or subscriptions.
@@ -542,9 +619,13 @@ impl RespServer {
             return !conn.reply.is_empty() || !conn.is_blocked_on_key() || is_new_excess;
         }
 
+        let is_reading = now.since(conn.send.since()) < READ_TIME;
+        if conn.session.is_subscriber() {
+            return is_reading && excess.wait_for_subscriber(hold, now);
+        }
+
         // The hold bounds a client's own replies, so it may take its time as long as it reads.
         let is_bounded = hold < Hold::All && !conn.session.is_listening();
-        let is_reading = now.since(conn.send.since()) < READ_TIME;
 
         is_reading && (is_bounded || is_new_excess)
     }
@@ -626,10 +707,10 @@ mod tests {
     fn clients_of_the_proxy_port_share_the_budget() {
         let mut budget = ClientBudget { limit: 20_000, share: 20_000, ..ClientBudget::default() };
         budget.charge(key(0), evictable(9_000));
-        budget.update_proxied(key(1), 11_000, 0);
+        budget.update_proxied(key(1), 11_000, 0, false);
         assert!(!budget.must_evict(ALONE));
 
-        budget.update_proxied(key(1), 12_000, 0);
+        budget.update_proxied(key(1), 12_000, 0, false);
         let order = budget.recount([(key(0), evictable(9_000))].into_iter());
         assert_eq!(order, [(key(1), 12_000), (key(0), 9_000)]);
         assert!(budget.must_evict(ALONE));
@@ -642,15 +723,15 @@ mod tests {
     #[test]
     fn a_client_of_the_proxy_port_has_time_to_read_its_replies() {
         let mut budget = budget(1);
-        budget.update_proxied(key(0), 9_000, 8_000);
-        budget.update_proxied(key(1), 9_000, 8_000);
-        budget.update_proxied(key(2), 9_000, 100);
+        budget.update_proxied(key(0), 9_000, 8_000, false);
+        budget.update_proxied(key(1), 9_000, 8_000, false);
+        budget.update_proxied(key(2), 9_000, 100, false);
         budget.proxied.watch_outputs(Nanos(0));
         assert!(budget.proxied.may_still_read(key(0), Nanos(1)));
         assert!(!budget.proxied.may_still_read(key(2), Nanos(1)), "it mostly holds requests");
 
-        budget.update_proxied(key(0), 9_500, 8_500);
-        budget.update_proxied(key(1), 8_000, 7_000);
+        budget.update_proxied(key(0), 9_500, 8_500, false);
+        budget.update_proxied(key(1), 8_000, 7_000, false);
         assert!(!budget.proxied.may_still_read(key(0), READ_TIME));
         assert!(budget.proxied.may_still_read(key(1), READ_TIME));
     }

@@ -3,7 +3,7 @@
 
 #![forbid(unsafe_code)]
 
-use driver::{ConnKey, Driver};
+use driver::{ConnKey, Driver, Payload};
 use shards::acl::{BACKUP_USER, DEFAULT_USER};
 use shards::session::{Session, SharedLink};
 
@@ -13,7 +13,7 @@ use super::lifecycle::speak_memcached;
 use super::migration::Mobility;
 use super::output::pubsub::number_of;
 use crate::relay::ClientKind;
-use crate::relay::{ACCEPTED, RelayedClient};
+use crate::relay::{ACCEPTED, LINK_EVICTED, RelayedClient};
 use crate::shard::Context;
 
 /// Whether a client is relayed by a node that was removed from the cluster or has gone silent.
@@ -79,6 +79,25 @@ impl RespServer {
             if cx.shard.replica.is_none() {
                 self.close(cx, key, Reason::Failover);
             }
+        }
+    }
+
+    /// Closes a client that exceeds a limit of its memory. A proxy's link for subscriptions ends with
+    /// [`LINK_EVICTED`], since the proxy would otherwise subscribe again and hide the loss.
+    pub(super) fn close_for_limit<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        reason: Reason,
+    ) {
+        let Some(conn) = self.conns.peek(key) else { return };
+        let is_link = matches!(conn.session.link, Some(SharedLink::Proxy { .. }));
+
+        if is_link && conn.session.is_subscriber() && !conn.send.is_lingering() {
+            let notice = Payload::new(LINK_EVICTED.to_vec(), Vec::new());
+            self.release_socket(cx, key, reason, Some(notice));
+        } else {
+            self.close(cx, key, reason);
         }
     }
 

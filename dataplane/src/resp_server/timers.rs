@@ -91,7 +91,7 @@ impl RespServer {
         let moved = conn.send.look(cx.driver, key, cx.now.mono);
         let is_overdue = moved.max(conn.stall.last_progress).after(span) <= cx.now.mono;
         if seconds > 0 && (conn.session.is_listening() || is_overdue) {
-            return self.close(cx, key, Reason::Output);
+            return self.close_for_limit(cx, key, Reason::Output);
         }
         conn.stall.is_stalled = moved.after(STALL_TIME) <= cx.now.mono;
         self.watch_output(cx, key);

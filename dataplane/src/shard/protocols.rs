@@ -628,7 +628,16 @@ impl Protocols {
 
     /// Ends the clients of all Redis and memcached ports without waiting for their commands.
     pub(super) fn abort_redis_clients<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        self.resp_proxy.iter_mut().for_each(|proxy| proxy.abort_clients(cx));
+        let proxied = self.resp_proxy.as_mut().map_or(0, |proxy| proxy.abort_clients(cx));
+        let relayed = self.relay.as_mut().map_or(0, |relay| relay.abort_clients(cx));
+        if proxied + relayed > 0 {
+            tracing::warn!(
+                proxied,
+                relayed,
+                "closed Redis clients whose last commands may have taken effect without a reply"
+            );
+        }
+
         self.reroute(cx, false, false);
     }
 

@@ -71,6 +71,46 @@ fn stuck_subscribers_delay_a_publisher_only_once() {
 }
 
 #[test]
+fn a_held_publisher_is_not_closed_for_its_waiting_requests() {
+    with_placement(Placement::OneShard, 0..2, |scene| {
+        let publishers: Vec<Peer> = (0..6).map(|_| scene.connect()).collect();
+        let stuck = scene.connect();
+        scene.call(&stuck, "SUBSCRIBE news");
+        let admin = scene.connect();
+        limit_clients(scene, &admin);
+
+        let burst = vec![format!("PUBLISH news {}", "v".repeat(4_000)); 60];
+        publishers.iter().for_each(|publisher| scene.send(publisher, &burst));
+        scene.world.node.net.borrow_mut().rates.window = 16 << 10;
+
+        publishers.iter().for_each(|publisher| drop(scene.receive(publisher, burst.len())));
+
+        assert_eq!(evicted_clients(scene, &admin), "1", "{}", scene.label);
+    });
+}
+
+#[test]
+fn a_slow_subscriber_holds_the_publisher_as_long_as_it_reads() {
+    const MESSAGES: usize = 150;
+
+    with_placement(Placement::OneShard, 0..2, |scene| {
+        let [admin, publisher, subscriber] = scene.connect_to_each_shard();
+        scene.call(&subscriber, "SUBSCRIBE news");
+        limit_clients(scene, &admin);
+
+        scene.send(&publisher, &vec![format!("PUBLISH news {}", "v".repeat(4_000)); MESSAGES]);
+        scene.world.node.net.borrow_mut().rates.window = 16 << 10;
+
+        for _ in 0..MESSAGES {
+            scene.world.node.net.borrow_mut().advance(Nanos(30 * Nanos::MILLISECOND.0));
+            scene.receive(&subscriber, 1);
+        }
+
+        assert_eq!(evicted_clients(scene, &admin), "0", "{}", scene.label);
+    });
+}
+
+#[test]
 fn a_pipeline_of_long_replies_waits_for_its_reader() {
     with_long_list(|scene, admin, reader| {
         assert_eq!(scene.receive(reader, 20).len(), 20);

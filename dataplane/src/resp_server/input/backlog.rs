@@ -11,10 +11,10 @@
 
 use std::collections::VecDeque;
 
-use driver::{ConnKey, Driver};
+use driver::{ConnKey, Driver, ReceiveMode};
 
 use crate::resp_server::RespServer;
-use crate::resp_server::conn::Reason;
+use crate::resp_server::conn::{Conn, Reason};
 use crate::shard::Context;
 
 /// Number of received but unexecuted bytes above which a connection whose commands are waiting gets
@@ -67,7 +67,48 @@ impl Backlog {
     }
 }
 
+impl Conn {
+    /// Bytes of input that are buffered only because the server makes the client wait. Backpressure
+    /// bounds them, and the client cannot avoid them.
+    pub(in crate::resp_server) fn read_ahead(&self) -> usize {
+        let backlog = self.input.backlog.len();
+        let is_waiting = !self.is_open() || self.waiting || backlog > 0;
+        if !is_waiting || self.is_blocked_on_key() || self.stall.is_stalled {
+            return 0;
+        }
+
+        // More than this in the parser's buffer is one long request.
+        backlog + self.input.unread.len().min(UNREAD_CREDIT + CHUNK_BYTES)
+    }
+}
+
 impl RespServer {
+    /// Makes a client with a backlog receive one buffer per event loop iteration, until it has caught
+    /// up. io_uring can otherwise deliver megabytes before each pause takes effect.
+    pub(in crate::resp_server) fn limit_read_ahead<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        received_bytes: usize,
+    ) {
+        let Some(conn) = self.conns.get(key) else { return };
+        let input = &mut conn.input;
+        if !input.path.is_default() {
+            input.is_throttled = false; // a large value has set the receive mode
+            return;
+        }
+
+        let is_behind = received_bytes >= driver::RECEIVE_BUFFER_BYTES
+            || self.budget_hold.is_active()
+            || self.client_budget.is_tight();
+        let must_throttle = !input.backlog.is_empty() || input.is_throttled && is_behind;
+
+        if std::mem::replace(&mut input.is_throttled, must_throttle) != must_throttle {
+            let mode = if must_throttle { ReceiveMode::Stepwise } else { ReceiveMode::Buffers };
+            cx.driver.set_receive_mode(key, mode);
+        }
+    }
+
     /// Stops or continues receiving from a connection whose input has to wait.
     pub(in crate::resp_server) fn limit_input<D: Driver>(
         &mut self,

@@ -34,6 +34,8 @@ pub(in crate::resp_server) struct Input {
     /// Received bytes that follow all other input, and that the parser has not seen.
     pub(in crate::resp_server) backlog: Backlog,
     pub(in crate::resp_server) path: ReceivePath,
+    /// Whether the connection receives one buffer per event loop iteration, to bound its backlog.
+    pub(in crate::resp_server) is_throttled: bool,
 }
 
 /// A large bulk string that is being received.

@@ -45,6 +45,7 @@ impl RespServer {
             && let Some(conn) = self.conns.peek(key)
         {
             self.client_budget.update(conn);
+            self.limit_read_ahead(cx, key, recv_buffer.len());
         }
         Ok(())
     }

@@ -202,7 +202,7 @@ impl RespServer {
             return;
         }
         if hard != 0 && pending > hard {
-            return self.close(cx, key, Reason::Output);
+            return self.close_for_limit(cx, key, Reason::Output);
         }
         if !conn.over_output_limit && pending > soft {
             conn.over_output_limit = true;
