@@ -33,6 +33,7 @@ fn data_outlasts_the_end_of_both_sides() {
     let data = content("tail", 300_000);
     let sent = data.clone();
     let mut consumer = TcpStream::connect(web.upstream("api")).expect("connect");
+    consumer.set_read_timeout(Some(LIMIT * support::BUSY)).expect("a timeout");
     consumer.write_all(b"?").and_then(|()| consumer.shutdown(Shutdown::Write)).expect("a request");
 
     // The health checks connect, too, but send nothing.

@@ -154,12 +154,11 @@ fn remove_primary() -> Attempt {
         eventually("node 3 is removed", 3 * SOON, || {
             lead() && has_effect(&["cluster", "remove", "3"], "there is no node")
         });
-        let was_quick = start.elapsed() < Duration::from_secs(1);
-
         eventually("node 3 has no client", 3 * SOON, || {
             try_call(cluster.node(2).resp, "PING").is_none()
         });
-        was_quick
+
+        start.elapsed() < Duration::from_secs(1)
     })
 }
 
