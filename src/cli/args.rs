@@ -107,7 +107,7 @@ pub(crate) enum Command {
         #[command(flatten)]
         namespace: super::namespace::FilesNamespace,
     },
-    /// Print the documents that replace a configuration of nginx, Caddy or Envoy's rate limit service. Needs no node.
+    /// Print documents that replace the files of nginx, Caddy or Envoy's rate limit service. Needs no node.
     Convert(convert::ConvertOptions),
     /// Describe a kind of document, one of its fields, or the way of a request.
     #[command(args_conflicts_with_subcommands = true, disable_help_subcommand = true)]

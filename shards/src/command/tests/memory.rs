@@ -169,14 +169,16 @@ fn an_evicting_cache_goes_on_below_a_ceiling_close_to_maxmemory() {
 #[test]
 fn a_script_that_has_added_much_needs_room_for_all_of_it() {
     let mut client = limited(0, EvictionPolicy::NoEviction);
-    let fill = "EVAL redis.call('set',ARGV[1],('x'):rep(1e6)) 0";
-    client.shard.memory_ceiling = client.shard.memory_used() as u64 + 2_200_000;
+    let fill = "EVAL return(redis.call('setrange',ARGV[1],999999,'x')) 0";
+    client.shard.memory_ceiling = 10 << 20;
 
     for key in ["a", "b"] {
-        assert!(!client.run_line(&format!("{fill} {key}")).starts_with('-'));
+        assert_eq!(client.run_line(&format!("{fill} {key}")), ":1000000");
     }
+
+    client.shard.memory_ceiling = client.shard.memory_for_limit() + 100_000;
     assert!(client.run_line(&format!("{fill} c")).starts_with("-OOM"));
-    assert!(!client.run_line("EVAL redis.call('set','small',1) 0").starts_with('-'));
+    assert_eq!(client.run_line("EVAL return(redis.call('incr','small')) 0"), ":1");
 }
 
 #[test]

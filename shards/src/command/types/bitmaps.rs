@@ -18,6 +18,9 @@ type Done = Result<(), CommandError>;
 pub(super) const BAD_OFFSET: CommandError =
     CommandError::Text("ERR bit offset is not an integer or out of range");
 
+/// The padding of a string that needs no check of the memory beyond that of any write.
+pub(super) const UNCHECKED_GROWTH_BYTES: usize = 1 << 20;
+
 impl Context<'_> {
     /// The bytes of a key's string, if the key exists.
     pub(super) fn string_bytes(&mut self, key: Key<'_>) -> Result<Option<&[u8]>, CommandError> {
@@ -33,7 +36,6 @@ impl Context<'_> {
     /// 1 MiB always passes, and is subject only to the usual `maxmemory` check, which scripts and
     /// transactions may bypass.
     pub(super) fn check_growth(&mut self, key: Key<'_>, len: usize) -> Done {
-        const UNCHECKED_GROWTH_BYTES: usize = 1 << 20;
         let limit = self.shard.settings.maxmemory;
         let is_above_limit = limit > 0 && len as u64 > limit;
         if len <= UNCHECKED_GROWTH_BYTES

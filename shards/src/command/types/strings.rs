@@ -7,6 +7,7 @@ use std::ops::Range;
 use store::number;
 use store::{Expiry, Key, MAX_VALUE_BYTES, NewValue, Value, WrongKind};
 
+use super::bitmaps::UNCHECKED_GROWTH_BYTES;
 use super::comparison::Comparison;
 use super::expiry::{ExpiryOption, parse_expiry};
 use crate::command::{CommandError, Context};
@@ -349,10 +350,19 @@ pub(crate) fn setrange(c: &mut Context<'_>) -> Done {
         c.reply.count(found.map_or(0, |value| value.bytes().len()));
         return Ok(());
     }
-    c.shard.store.get(c.session.db, key, c.now, false)?;
+    let found = c.shard.store.get(c.session.db, key, c.now, false)?;
+    let old_len = found.map_or(0, |value| value.bytes().len());
     if offset.saturating_add(part.len()) > longest_value(c) {
         return Err(CommandError::TooLong);
     }
+
+    // As in Redis, the padding may pass `maxmemory`. It must fit into the node's memory.
+    let padding = offset.saturating_sub(old_len);
+    if padding > UNCHECKED_GROWTH_BYTES && c.shard.exceeds_free_memory(padding as u64) {
+        c.shard.stats.refused_out_of_memory.add(1);
+        return Err(CommandError::OutOfMemory);
+    }
+
     let len = c.shard.store.write_at(c.session.db, key, offset, part, c.now)?;
     c.reply.count(len);
     Ok(())
