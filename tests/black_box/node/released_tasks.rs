@@ -37,7 +37,11 @@ fn waiting_tasks_open() {
     let dir = unpack(RELEASE, ARCHIVE);
     let node = start(&dir, "data", &[]);
     eventually("the scheduler", TIMEOUT, || !run_state(&node, 1).is_empty());
-    assert_eq!(enqueue(&node, &["--id", "later"]), "run 3\n");
+
+    let repeated = run_with(node.admin, &["job", "enqueue", "mail", "--id", "later"], "");
+    assert!(repeated.good && repeated.err.contains("is a duplicate"), "{repeated:?}");
+    assert_eq!(repeated.out, "run 3\n");
+
     must(node.admin, &["job", "resume", "mail"]);
     for (run, output) in [(1, "to ann: Grüße\n"), (2, "to nobody: second\n")] {
         eventually("a task", TIMEOUT, || run_state(&node, run) == "Succeeded");
