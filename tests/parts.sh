@@ -47,10 +47,6 @@ readonly CARGO_TEST=(cargo test --config "$CORELANE_RUNNER" --workspace --locked
 # The lints compile the examples, and there are no doc tests.
 readonly CRATE_TESTS=(--lib --bins --tests)
 readonly BLACK_BOX_TESTS=(--test black_box --test idle_connections --test tcp_proxy)
-# The programs on the PATH of the first tier: those of any Linux, and those that the README asks for.
-readonly BASIC_PROGRAMS=(base64 basename bash cat chmod cp cut date dd dirname echo env false grep gzip head id kill
-    ln ls mkdir mkfifo mktemp mv nproc printenv printf readlink rm sed seq sh sha256sum sleep sort stat tail tar
-    tee test timeout touch tr true uname wc yes as cc gcc ld cargo rustc curl git)
 
 # Builds the binaries and test programs that the first two tiers share.
 build_tests() {
@@ -68,35 +64,8 @@ use_binary() {
     export CORELANE_BINARY="$CARGO_TARGET_DIR/$1/corelane"
 }
 
-# Prints why the first tier cannot use io_uring, and fails. Only a node notices a seccomp profile.
-probe_io_uring() {
-    local log="$RESULTS/probe" node
-    needs_io_uring || return
-
-    : > "$log"
-    "$CORELANE_BINARY" serve --driver uring --shards 1 --durability none --cluster off \
-        --resp 127.0.0.1:0 --http 127.0.0.1:0 --admin 127.0.0.1:0 >> "$log" 2>&1 &
-    node=$!
-    timeout 120 sh -c 'until grep -qx ready "$0" || ! kill -0 "$1" 2>/dev/null; do sleep 0.1; done' "$log" $node
-    kill -KILL $node 2>/dev/null
-    wait $node 2>/dev/null
-
-    grep -qx ready "$log" || { tail -n 1 "$log"; false; }
-}
-
-# Makes the PATH and the HOME of the first tier, and chooses its driver.
-prepare_first_tier() {
-    local program path reason
-    mkdir -p "$RESULTS"/basic/{bin,home}
-    for program in "${BASIC_PROGRAMS[@]}"; do
-        path="$(type -P "$program")" && ln -s "$path" "$RESULTS/basic/bin/$program"
-    done
-
-    reason="$(probe_io_uring)" || echo "The first tier has used epoll in place of io_uring: $reason" > "$RESULTS/epoll"
-}
-
 basic_tests() { # NAME CLASSES ARGUMENT...
-    local -x CORELANE_BASIC="$RESULTS/basic" CORELANE_TESTS="$2"
+    local -x CORELANE_BASIC="$RESULTS/basic" CORELANE_TESTS="$2" TMPDIR="$first_tier_tmp"
     local without_uring=()
     [ ! -e "$RESULTS/epoll" ] || without_uring=(env -u CORELANE_REQUIRE_URING)
     tests "$1" "${without_uring[@]}" "${CARGO_TEST[@]}" "${@:3}"
