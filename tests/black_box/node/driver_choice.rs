@@ -28,8 +28,11 @@ fn explains_epoll(node: &Node, because: &[&str]) {
 
 #[test]
 fn io_uring_is_chosen_when_available() {
+    let is_required = std::env::var_os("CORELANE_REQUIRE_URING").is_some();
+    let is_available = is_required || Node::try_start(Options::driver("uring")).is_ok();
+
     let node = Node::start_with(Options::default());
-    assert_eq!(node.driver, "uring");
+    assert_eq!(node.driver, if is_available { "uring" } else { "epoll" });
 }
 
 #[test]

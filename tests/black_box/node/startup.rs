@@ -503,6 +503,7 @@ on_each_driver!(
     #[ignore = "ci: needs root"]
     a_privileged_port_without_permission,
     missing_files,
+    #[ignore = "ci: needs IPv6"]
     password_file_formats_and_mapped_ipv4_addresses,
     unusable_paths_are_reported_with_their_flag,
     an_access_log_that_cannot_be_reopened,

@@ -325,6 +325,7 @@ on_each_driver!(
     a_gateway_on_the_port_of_the_flag,
     a_gateway_on_another_port,
     a_port_conflict_names_both_users,
+    #[ignore = "ci: needs IPv6"]
     a_backend_that_loops_to_the_node,
     a_looping_backend_in_a_file,
     #[ignore = "ci: slow"]

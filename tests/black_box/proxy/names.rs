@@ -127,6 +127,7 @@ on_any_driver!(
     a_name_whose_address_changes,
     a_name_that_is_not_known_yet,
     services_and_tcp_routes,
+    #[ignore = "ci: needs IPv6"]
     localhost_has_two_addresses,
     names_in_documents,
 );
