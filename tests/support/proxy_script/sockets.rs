@@ -112,6 +112,13 @@ impl Sockets {
         assert!(published, "refused: {response}\n{text}");
     }
 
+    /// Waits until each shard has handled the socket events that are pending now.
+    fn wait_for_shards(&self) {
+        for shard in 0..self.node.cluster.len() {
+            assert_eq!(self.node.cluster_client(shard).call("PING").text(), "PONG");
+        }
+    }
+
     /// Polls the sockets for up to `limit`, then reads and writes as much as possible.
     fn turn(&mut self, limit: Duration) {
         let mut all = Vec::new();
@@ -212,8 +219,12 @@ impl Transport for Sockets {
         let Some(stream) = &peer.stream else { return };
         // Dropping a stream sends nothing while a child that another thread is starting holds a copy.
         match action {
-            // The proxy may have closed the connection already.
-            Action::HalfCloses => drop(stream.shutdown(std::net::Shutdown::Write)),
+            Action::HalfCloses => {
+                // The proxy may have closed the connection already.
+                let _ = stream.shutdown(std::net::Shutdown::Write);
+                // A shard that finds the EOF and a later response in one poll may handle the response first.
+                self.wait_for_shards();
+            }
             Action::Resets => {
                 set_socket_linger(stream, Some(Duration::ZERO)).expect("linger");
                 let _ = rustix::net::connect_unspec(stream);
