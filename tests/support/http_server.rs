@@ -16,13 +16,14 @@
 //! /upgrade     responds with 101, then echoes every byte
 //! /status/S    an empty response with status S
 //! /hold        never responds
+//! /gated/N     an empty response, once `resume(N)` is called
 //! /paused/N    does not read until `resume(N)` is called, and never responds
 //! ```
 
 use std::collections::{BTreeSet, HashMap};
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -324,13 +325,25 @@ impl Line {
     }
 }
 
-/// The numbers of the `/paused/{number}` paths whose handlers [`resume`] has told to continue
-/// reading.
+/// The numbers that were passed to [`resume`].
 static RESUMED: Mutex<BTreeSet<usize>> = Mutex::new(BTreeSet::new());
 
-/// Makes the handlers of `/paused/{number}` resume reading.
+/// Returns a number for `/paused/{number}` or `/gated/{number}` that no other test uses.
+pub fn new_gate() -> usize {
+    static NEXT: AtomicUsize = AtomicUsize::new(0);
+    NEXT.fetch_add(1, Ordering::Relaxed)
+}
+
+/// Lets the handlers of `/paused/{number}` and `/gated/{number}` continue.
 pub fn resume(number: usize) {
     RESUMED.lock().expect("nobody has failed").insert(number);
+}
+
+fn wait_for_resume(number: usize) {
+    // Bound the wait, because a failed test never calls `resume`.
+    crate::comes_about(Duration::from_secs(10), || {
+        RESUMED.lock().expect("nobody has failed").contains(&number)
+    });
 }
 
 /// The test backend's default request handler. The module documentation lists its paths.
@@ -375,15 +388,12 @@ pub fn site(line: &mut Line, request: &ScriptRequest) -> io::Result<bool> {
             line.until_closed()
         }
         "hold" => line.until_closed(),
+        "gated" => {
+            wait_for_resume(len);
+            line.whole(b"")
+        }
         "paused" => {
-            let resumed = || RESUMED.lock().expect("nobody has failed").contains(&len);
-            // Bound the wait, because a failed test never calls `resume`.
-            for _ in 0..6_000 {
-                if resumed() {
-                    break;
-                }
-                std::thread::sleep(Duration::from_millis(10));
-            }
+            wait_for_resume(len);
             line.until_closed()
         }
         "early" => line.whole(b"early"),

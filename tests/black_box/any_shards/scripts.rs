@@ -86,19 +86,23 @@ fn a_long_script_is_atomic(driver: &str) {
 /// A client that needs a script's keys gets BUSY after a while. A script that has written cannot be
 /// killed.
 fn waiting_clients_get_busy(driver: &str) {
-    eventually("the script outlasts the commands", SOON, || check_busy_script(driver));
+    // The script cannot be killed, so it should be no longer than this machine needs.
+    let mut iterations = [20_000_000, 60_000_000, 200_000_000, 600_000_000, 2_000_000_000].iter();
+    let has_outlasted = iterations.any(|count| check_busy_script(driver, *count));
+    assert!(has_outlasted, "the script outlasts the commands");
 }
 
 /// Checks the BUSY replies during a long Lua script. Returns `false` if the script ended before the
-/// check was done, as can happen on a busy machine.
-fn check_busy_script(driver: &str) -> bool {
+/// check was done.
+fn check_busy_script(driver: &str, iterations: u32) -> bool {
     let node = Node::start(driver);
     let (mut busy, mut client, mut waits) = (node.client(), node.client(), node.client());
     assert_eq!(client.call("CONFIG SET lua-time-limit 200"), Value::ok());
     let threshold = client.call("CONFIG GET busy-reply-threshold");
     assert_eq!(threshold.items()[1].text(), "200");
-    let script = "redis.call('set', KEYS[1], 1) for n = 1, 3e8 do end return 'done'";
-    begin(&mut busy, script, &["held"]);
+    let script =
+        format!("redis.call('set', KEYS[1], 1) for n = 1, {iterations} do end return 'done'");
+    begin(&mut busy, &script, &["held"]);
     runs(&mut client);
     let (read, write) = (waits.call("GET held"), client.call("INCR held"));
     assert_eq!(client.call("SET free 1"), Value::ok());

@@ -106,6 +106,7 @@ fn every_request_is_logged_once(driver: &str) {
     // Stop immediately: lines still buffered in the shards must be flushed on exit.
     node.signal(Signal::TERM);
     assert_eq!(node.wait(Duration::from_secs(10)).code(), Some(0));
+    let elapsed = start.elapsed().expect("a later time");
     let lines = lines(&log);
     assert_eq!(lines.len(), saw.len(), "each once");
     for line in &lines {
@@ -120,10 +121,12 @@ fn every_request_is_logged_once(driver: &str) {
         assert_eq!(line["host"], "log.test", "{line}");
         assert_eq!(line["endpoint"], upstream.addr.to_string(), "{line}");
         assert_eq!(number("tries"), 1, "{line}");
-        assert!(number("first_us") <= number("us") && number("us") < 20_000_000, "{line}");
+        assert!(number("first_us") <= number("us"), "{line}");
+        assert!(Duration::from_micros(number("us")) <= elapsed, "{line}");
         let time = Duration::from_secs_f64(line["time"].as_f64().expect("a time"));
         let since = start.duration_since(std::time::UNIX_EPOCH).expect("after 1970");
-        assert!(time + Duration::from_secs(1) > since && time < since + Duration::from_secs(60));
+        let tolerance = Duration::from_secs(1);
+        assert!(time + tolerance > since && time < since + elapsed + tolerance, "{line}");
         assert!(line["agent"].as_str().expect("an agent").starts_with("a \"b\" \\ "), "{line}");
     }
 }

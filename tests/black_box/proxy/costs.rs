@@ -10,7 +10,7 @@ use support::http_load::Load;
 use support::http_node::{
     allow_files, clear_stage, counter, errors, expect_files_back, flags, open_files, proxy, stage,
 };
-use support::http_server::{Upstream, resume};
+use support::http_server::{Upstream, new_gate, resume};
 use support::{Node, Options, eventually};
 
 /// Ends a wait that hangs. A busy machine takes many seconds to serve a thousand clients.
@@ -89,10 +89,10 @@ fn a_backend_that_does_not_read_costs_bounded_memory(driver: &str) {
     assert_eq!(warm.get("/bytes/1000").status, 200);
     let before = node.anonymous_bytes();
     let mut held = [0; 3];
-    held[0] = held_while_paused(&node, &mut warm, before, 0);
+    held[0] = held_while_paused(&node, &mut warm, before);
     memory_comes_back(&node, before + DRIVERS);
     for (round, held) in held.iter_mut().enumerate().skip(1) {
-        *held = held_while_paused(&node, &mut warm, before, round);
+        *held = held_while_paused(&node, &mut warm, before);
         memory_comes_back(&node, before + DRIVERS);
         println!(
             "{driver}: {} bytes stay after round {round}",
@@ -114,10 +114,10 @@ const CLIENTS: u64 = 200;
 /// Uploads to a backend that does not read until backpressure stops every client, and returns the
 /// memory that the node then holds. The clients finally reset their connections, because after a
 /// clean close the node would keep waiting to send them a response.
-fn held_while_paused(node: &Node, warm: &mut HttpClient, before: u64, round: usize) -> u64 {
+fn held_while_paused(node: &Node, warm: &mut HttpClient, before: u64) -> u64 {
     let pauses = || counter(node, "corelane_http_pauses_total", &["side=\"client\""]);
     let paused = pauses();
-    let number = 10 * usize::from(node.http[0].port()) + round;
+    let number = new_gate();
     let head =
         format!("POST /paused/{number} HTTP/1.1\r\nHost: a\r\nContent-Length: 1000000000\r\n\r\n");
     let mut clients: Vec<HttpClient> =
@@ -335,9 +335,13 @@ fn survives_descriptor_exhaustion(driver: &str) {
     // Use up the descriptors with pairs of client and backend connections, which then become idle.
     let pairs = (126 - files) / 2;
     let mut clients: Vec<_> = (0..pairs).map(|_| HttpClient::connect(node.http[0])).collect();
+    // An early response would free its backend connection for a later request.
+    let gate = new_gate();
     for web in &mut clients {
-        web.send("GET /slow/1000/10 HTTP/1.1\r\nHost: a\r\n\r\n");
+        web.send(format!("GET /gated/{gate} HTTP/1.1\r\nHost: a\r\n\r\n"));
     }
+    eventually("all have reached the backend", TIMEOUT, || upstream.requests() >= pairs as u64);
+    resume(gate);
     assert!(clients.iter_mut().all(|web| web.response().status == 200));
     let idle = counter(&node, "corelane_http_idle_upstreams", &[]);
     assert!(idle as usize > pairs * 3 / 4, "{idle} of {pairs} backend connections are idle");
