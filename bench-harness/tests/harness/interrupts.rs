@@ -14,7 +14,7 @@ const DEADLINE: Duration = Duration::from_secs(100);
 
 /// Runs a command against a silent server, and sends it `signal` once that has received something.
 /// Returns the exit code and the output.
-fn interrupt(command_line: &str, signal: Signal) -> (Option<i32>, String) {
+fn interrupt(command_line: &str, script: Option<&str>, signal: Signal) -> (Option<i32>, String) {
     let (sender, requests) = channel();
     let server = serve(move |mut stream| {
         while stream.read(&mut [0; 4096]).is_ok_and(|n| n > 0) {
@@ -24,6 +24,9 @@ fn interrupt(command_line: &str, signal: Signal) -> (Option<i32>, String) {
     let command_line = command_line.replace("SERVER", &server.to_string());
     let mut command = bench();
     command.args(command_line.split(' ')).args(["--timeout=1h", "-c1", "--warmup=0"]);
+    if let Some(path) = script {
+        command.args(["-s", path]);
+    }
     let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let (pid, (sender, exited)) = (Pid::from_child(&child), channel());
     std::thread::spawn(move || sender.send(child.wait_with_output().unwrap()));
@@ -50,7 +53,7 @@ fn a_signal_ends_the_fill_and_the_wait_for_replies() {
         ("run http://SERVER/ --closed -d1h", Signal::INT),
         ("-t1 -R10 -d1h http://SERVER/", Signal::INT),
     ] {
-        let (code, output) = interrupt(command_line, signal);
+        let (code, output) = interrupt(command_line, None, signal);
         assert!(code == Some(2) && output.contains("interrupted"), "{command_line}: {output}");
     }
 }
@@ -60,8 +63,7 @@ fn a_signal_ends_a_script_that_never_returns() {
     let source = "function request() if sent then os.execute('sleep 1000') end \
                   sent = true return wrk.format() end";
     let script = file("hangs.lua", source);
-    let (code, output) =
-        interrupt(&format!("run http://SERVER/ -P2 -d1h -s {script}"), Signal::TERM);
+    let (code, output) = interrupt("run http://SERVER/ -P2 -d1h", Some(&script), Signal::TERM);
     // The signal can arrive before the script's second call.
     assert!(matches!(code, Some(2 | 143)) && output.contains("interrupted"), "{output}");
 }
