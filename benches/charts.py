@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
-"""Draws the charts of the manual from measured data, and quotes the load test of its first steps.
+"""Writes the charts and tables of the manual from measured data, and quotes its first load test.
 
-  benches/charts.py             writes the charts and the quoted report
+  benches/charts.py             writes the charts, the tables, the README's ratios and the quoted report
   benches/charts.py --check     fails if one of them is outdated
   benches/charts.py --measure   first repeats that load test, with the programs in PATH
 
 The comparison comes from the tables that `corelane-bench peers --write` maintains, and from the
-rows of `benches/web_server.py --write`, which also become a table. The latencies
+rows of `benches/web_server.py --write`. Both also become tables of benchmarks.md. The latencies
 come from the reports in benches/reports, which --measure replaces only with valid ones. The waits
 beside neighbours are drawn once `benches/neighbours --write` has stored them there.
 """
@@ -25,13 +25,15 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 ROOT = Path(__file__).resolve().parent.parent
+README = ROOT / "README.md"
 FIRST_STEPS = ROOT / "docs/tutorials/first-steps.md"
 PAGES = ROOT / "docs/bench"
 REPORTS = ROOT / "benches/reports"
 NEIGHBOURS = REPORTS / "neighbours.json"
+PEERS = REPORTS / "peers.md"
 WEB_SERVER = REPORTS / "web_server.json"
 
-TABLE_BEGIN = "<!-- written by benches/charts.py -->\n"
+TABLE_BEGIN = "<!-- written by benches/charts.py: {} -->\n"
 TABLE_END = "<!-- end of what benches/charts.py writes -->\n"
 
 BLUE, GREY, ORANGE = "#0067a5", "#8a94a0", "#c8500a"
@@ -39,8 +41,9 @@ WIDTH = 760
 
 # The rows of web_server.py with which the chart begins.
 HEADLINES = ["production", "files", "cached", "routes", "limits", "tokens", "connections"]
-# Labels of the chart, and the names of their tables in benchmarks.md.
-BENCHMARKS = [
+# Labels of the chart and of benchmarks.md, and the names of their tables in peers.md.
+PROXY_BENCHMARKS = [
+    ("proxied GET, 128 bytes", "proxy"),
     ("proxied GET with 18 headers", "proxy-headers"),
     ("a connection for each request", "proxy-close"),
     ("proxied GET, 16 KiB", "proxy-16k"),
@@ -50,6 +53,8 @@ BENCHMARKS = [
     ("HTTP/1.1, to HTTP/2", "http2-backend"),
     ("unary gRPC", "grpc"),
     ("TCP proxy", "tcp"),
+]
+CACHE_BENCHMARKS = [
     ("cache GET", "get"),
     ("cache GET, pipeline of 32", "get-pipelined"),
     ("cache SET, pipeline of 32", "set-pipelined"),
@@ -57,7 +62,10 @@ BENCHMARKS = [
     ("cache SET of 32 KiB", "set-32k"),
     ("cache GET of 1 MiB", "get-1m"),
     ("cache SET of 1 MiB", "set-1m"),
+    ("cache SET of 2 MiB", "set-2m"),
 ]
+# The sections of benchmarks.md whose ratio follows a link in the README, with its table and peer.
+README_RATIOS = [("proxy", "proxy", "nginx"), ("cache", "get-pipelined", "Redis")]
 # Labels of the chart, and their rows in commands.md: commands that are not ahead of Valkey.
 COMMANDS = [
     ("KEYS among 10,000", "`KEYS key1*`, 10000 keys"),
@@ -90,15 +98,11 @@ def web_server_row(row: dict[str, Any]) -> str:
     return f"| {row['workload']} | {micros} | {'; '.join(ratios)} |"
 
 
-def benchmarks_page() -> str:
-    """benchmarks.md with the stored results of web_server.py."""
+def web_server_table() -> list[str]:
+    """The stored results of web_server.py, after their conditions."""
     rows = json.loads(WEB_SERVER.read_text()).values()
-    table = ["| workload | CPU us | ratio |", "| --- | --- | --- |", *map(web_server_row, rows)]
     conditions = dict.fromkeys(row["conditions"] for row in rows)
-
-    before, rest = (PAGES / "benchmarks.md").read_text().split(TABLE_BEGIN)
-    after = rest.split(TABLE_END)[1]
-    return before + TABLE_BEGIN + "\n".join([*conditions, "", *table, ""]) + TABLE_END + after
+    return [*conditions, "", "| workload | CPU us | ratio |", "| --- | --- | --- |", *map(web_server_row, rows)]
 
 
 def section_of(page: str, benchmark: str) -> str:
@@ -114,8 +118,78 @@ def table_after(page: str, benchmark: str) -> list[list[str]]:
         sys.exit(f"the table of {benchmark} is invalid; measure it again")
     rows = [line.strip("| ").split(" | ") for line in section.splitlines() if line.startswith("|")]
     if not rows:
-        sys.exit(f"docs/bench has no table of `corelane-bench peers {benchmark}`")
+        sys.exit(f"no table of `corelane-bench peers {benchmark}` is stored")
     return [row for row in rows if row[0] != "---"]
+
+
+def peer_rows(page: str, benchmark: str) -> list[list[str]]:
+    """The rows of a table of `corelane-bench peers`, without Corelane and the null server."""
+    return [row for row in table_after(page, benchmark)[1:] if not row[0].startswith(("Corelane", "null server"))]
+
+
+def missing_reason(page: str, benchmark: str) -> str | None:
+    """Why `page` has no table for `benchmark`, or None if it has one."""
+    section = section_of(page, benchmark)
+    if not section:
+        return "not measured"
+    return "unranked" if "\nUnranked:" in section else None
+
+
+def summary_row(page: str, label: str, benchmark: str) -> dict[str, str]:
+    """The cells of a benchmark by their columns. The label is bold if `--within` was reached."""
+    if reason := missing_reason(page, benchmark):
+        return {"workload": label, "CPU us": reason}
+
+    section = section_of(page, benchmark)
+    if "--within" in section and "precision was not reached" not in section:
+        label = f"**{label}**"
+
+    _, micros, noise, *_ = table_after(page, benchmark)[1]
+    ratios = {f"to {server}": ratio for server, _, ratio, *_ in peer_rows(page, benchmark)}
+    return {"workload": label, "CPU us": micros, **ratios, "to itself": noise}
+
+
+def summary_table(benchmarks: list[tuple[str, str]]) -> list[str]:
+    """A table with a row for each of `benchmarks`, and a column for each of their peers."""
+    page = PEERS.read_text()
+    rows = [summary_row(page, label, benchmark) for label, benchmark in benchmarks]
+
+    columns = dict.fromkeys(column for row in rows for column in row)
+    head = sorted(columns, key=lambda column: column == "to itself")
+    body = [[row.get(column, "-") for column in head] for row in rows]
+    return [f"| {' | '.join(cells)} |" for cells in [head, ["---"] * len(head), *body]]
+
+
+def benchmarks_page() -> str:
+    """benchmarks.md with the stored results in its generated tables."""
+    tables = {
+        "web server": web_server_table(),
+        "proxy": summary_table(PROXY_BENCHMARKS),
+        "cache": summary_table(CACHE_BENCHMARKS),
+    }
+
+    page = (PAGES / "benchmarks.md").read_text()
+    for name, lines in tables.items():
+        begin = TABLE_BEGIN.format(name)
+        before, rest = page.split(begin)
+        after = rest.split(TABLE_END, 1)[1]
+        page = before + begin + "\n".join([*lines, TABLE_END]) + after
+    return page
+
+
+def readme() -> str:
+    """The README with the stored ratios behind its links to benchmarks.md."""
+    report = PEERS.read_text()
+    page = README.read_text()
+    for section, benchmark, peer in README_RATIOS:
+        ratios = [row[2] for row in peer_rows(report, benchmark) if row[0].startswith(peer)]
+        if not ratios:
+            sys.exit(f"the table of {benchmark} lacks {peer}")
+
+        page, count = re.subn(rf"(?<=benchmarks\.md#{section}\) )[\d.]+ \([\d.]+ to [\d.]+\)", ratios[0], page)
+        if count == 0:
+            sys.exit(f"the README has no ratio behind a link to benchmarks.md#{section}")
+    return page
 
 
 def comparisons() -> list[tuple[str, Ratio | str]]:
@@ -124,7 +198,7 @@ def comparisons() -> list[tuple[str, Ratio | str]]:
     Of two equal servers, the one with the ratio that is worse for Corelane counts. A workload
     without a table has the reason instead.
     """
-    page = (PAGES / "benchmarks.md").read_text()
+    page = PEERS.read_text()
     results = json.loads(WEB_SERVER.read_text())
     if missing := [name for name in HEADLINES if name not in results]:
         sys.exit(f"run benches/web_server.py {' '.join(missing)} --write BUILD")
@@ -133,13 +207,11 @@ def comparisons() -> list[tuple[str, Ratio | str]]:
     for row in (results[name] for name in HEADLINES):
         found.append((row["workload"], Ratio(**max(row["ratios"], key=lambda ratio: ratio["median"]))))
 
-    for label, benchmark in BENCHMARKS:
-        section = section_of(page, benchmark)
-        if not section or "\nUnranked:" in section:
-            found.append((label, "unranked" if section else "not measured"))
+    for label, benchmark in PROXY_BENCHMARKS + CACHE_BENCHMARKS:
+        if reason := missing_reason(page, benchmark):
+            found.append((label, reason))
             continue
-        rows = table_after(page, benchmark)[1:]
-        others = [row for row in rows if not row[0].startswith(("Corelane", "null server"))]
+        others = peer_rows(page, benchmark)
         server, _, ratio, *_ = min(others, key=lambda row: (float(row[1]), -float(row[2].split()[0])))
         found.append((label, parse_ratio(server, ratio)))
     head, *rows = table_after((PAGES / "commands.md").read_text(), "commands")
@@ -317,6 +389,7 @@ def main() -> None:
         PAGES / "comparison.svg": comparison_chart(),
         PAGES / "latency.svg": latency_chart(),
         FIRST_STEPS: first_steps(),
+        README: readme(),
     }
     if NEIGHBOURS.exists():
         generated[PAGES / "neighbours.svg"] = neighbours_chart()

@@ -1,5 +1,5 @@
 //! `corelane-bench peers`: benchmarks Corelane against other servers, and writes the tables of
-//! `docs/bench/benchmarks.md`.
+//! `benches/reports/peers.md`.
 
 use std::path::PathBuf;
 
@@ -74,7 +74,7 @@ pub(crate) struct PeersOptions {
         conflicts_with = "write"
     )]
     filter: String,
-    /// Page, such as docs/bench/benchmarks.md, in which the tables of these comparisons are replaced.
+    /// Page, such as benches/reports/peers.md, in which the tables of these comparisons are replaced.
     /// An invalid comparison is measured up to three times, and then written as unranked.
     #[arg(long, value_name = "FILE")]
     write: Option<PathBuf>,

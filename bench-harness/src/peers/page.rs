@@ -1,4 +1,4 @@
-//! Updates the generated part of a page, such as `docs/bench/benchmarks.md` or `commands.md`.
+//! Updates the generated part of a page, such as `benches/reports/peers.md` or `commands.md`.
 //!
 //! Each benchmark has its own section, identified by its title. Sections that were not measured
 //! again are kept.
@@ -60,11 +60,11 @@ mod tests {
         assert_eq!(put(&both, TITLES[1], "three"), both.replace("two", "three"));
     }
 
-    /// Checks that `docs/bench/benchmarks.md` has the layout that the generator writes, so that
+    /// Checks that `benches/reports/peers.md` has the layout that the generator writes, so that
     /// regenerating it changes only the numbers.
     #[test]
     fn docs_page_matches_generated_layout() {
-        let page = include_str!("../../../docs/bench/benchmarks.md");
+        let page = include_str!("../../../benches/reports/peers.md");
         let (_, part, _) = around(page);
         for section in part.split(SECTION).skip(1) {
             let (title, content) = section.split_once('\n').unwrap();

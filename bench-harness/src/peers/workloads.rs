@@ -50,7 +50,7 @@ const fn constant_rates(benchmark: Benchmark) -> Benchmark {
     Benchmark { method: Method::ConstantRates, ..benchmark }
 }
 
-/// All benchmarks, in the order of `docs/bench/benchmarks.md`.
+/// All benchmarks, in the order of `benches/reports/peers.md`.
 pub(crate) const BENCHMARKS: [Benchmark; 33] = [
     curve(cache(
         "get-curve",
