@@ -326,14 +326,15 @@ def neighbours_chart() -> str:
     parts += [line(x(2), top, x(2), bottom, "black"), text(x(2) - 4, bottom + 16, "2")]
     measured = [it for it in NEIGHBOUR_SERVERS.items() if any(it[0] in row for row in rows.values())]
     for index, (server, colour) in enumerate(measured):
-        parts.append(text(left + 90 * index, top - 10, server, more=f" fill='{colour}' font-weight='bold'"))
+        legend = f"Corelane, {server}" if "shard" in server else server
+        parts.append(text(left + 160 * index, top - 10, legend, more=f" fill='{colour}' font-weight='bold'"))
 
     for number, (neighbour, row) in enumerate(rows.items()):
         row_top = top + row_height * number
         parts += [line(16, row_top, right, row_top), text(left - 8, row_top + 16, neighbour, "end")]
-        for index, (server, colour) in enumerate(NEIGHBOUR_SERVERS.items()):
+        for index, (server, colour) in enumerate(measured):
             if cell := row.get(server):
-                y = row_top + 6 * (index + 1)
+                y = row_top + row_height * (index + 1) // (len(measured) + 1)
                 parts.append(line(x(cell["p99_ms"]), y, x(cell["longest_ms"]), y, colour))
                 parts.append(f"<circle cx='{x(cell['p99_ms']):.0f}' cy='{y}' r='2.5' fill='white' stroke='{colour}'/>")
                 parts.append(f"<circle cx='{x(cell['longest_ms']):.0f}' cy='{y}' r='3' fill='{colour}'/>")
