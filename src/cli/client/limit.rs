@@ -114,31 +114,33 @@ pub(crate) fn limit(options: &LimitOptions) -> Result<(), String> {
         LimitCommand::Get(bucket) => {
             let status = bucket.common.server.client()?.post_with(None, CHECK, &bucket.request());
             let status: BucketStatus = status.map_err(error_message)?;
-            match status.counted_by {
-                Some(CountedBy::Sidecars) => return Err(counted_by_sidecars(&status, "shown")),
-                Some(CountedBy::NodesAndSidecars) => {
-                    eprintln!("warning: {}", counted_by_sidecars(&status, "shown"));
-                }
-                None => {}
-            }
+
+            report_sidecars(&status, "shown")?;
             bucket.common.print(&status, bucket_text)
         }
         LimitCommand::Reset(bucket) => {
             let status: BucketStatus = bucket.common.post_with_token(RESET, &bucket.request())?;
-            if status.counted_by != Some(CountedBy::Sidecars) {
-                bucket.common.print(&status, bucket_text)?;
-            }
-            status.counted_by.map_or(Ok(()), |_| Err(counted_by_sidecars(&status, "reset")))
+
+            report_sidecars(&status, "reset")?;
+            bucket.common.print(&status, bucket_text)
         }
     }
 }
 
-fn counted_by_sidecars(status: &BucketStatus, action: &str) -> String {
-    format!(
+/// Fails if only sidecars count the bucket, and warns if they count beside the nodes.
+fn report_sidecars(status: &BucketStatus, action: &str) -> Result<(), String> {
+    let Some(counted_by) = status.counted_by else { return Ok(()) };
+
+    let message = format!(
         "each instance counts {} in its own sidecar, and those buckets cannot be {action} from here; \
          with `scope: cluster` the nodes count for all",
         status.bucket
-    )
+    );
+    match counted_by {
+        CountedBy::Sidecars => return Err(message),
+        CountedBy::NodesAndSidecars => eprintln!("warning: {message}"),
+    }
+    Ok(())
 }
 
 fn guarantee_text(

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use rustix::process::Signal;
-use support::commands::{must, refused};
+use support::commands::{apply, must, refused, run_with};
 use support::eventually;
 use support::http_client::HttpClient;
 use support::http_node::Folder;
@@ -73,4 +73,27 @@ fn a_quota_of_an_instance_survives_its_restart() {
     let _api = Sidecar::spawn(&token, &flags).ready();
     await_status(web.upstream("api"), "/bytes/1", 200);
     assert_eq!(admitted(web.upstream("api"), 5), 1);
+}
+
+#[test]
+fn a_limit_of_a_route_and_of_sidecars_is_reset_with_a_warning() {
+    let dir = Folder::new();
+    let node = cluster(&dir, "home", &[]);
+    let documents = format!(
+        "apiVersion: gateway.networking.k8s.io/v1\nkind: HTTPRoute\nmetadata: {{name: shop}}\n\
+         spec: {{rules: [{{backendRefs: [{{url: 'http://127.0.0.1:9'}}]}}]}}\n---\n\
+         apiVersion: corelane.dev/v1\nkind: RateLimitPolicy\nmetadata: {{name: api}}\n\
+         spec: {{targetRefs: [{{kind: Service, name: api}}, {{kind: HTTPRoute, name: shop}}], {}}}\n",
+        quota("node")
+    );
+    apply(node.admin, &documents);
+
+    for command in ["get", "reset"] {
+        let run = || run_with(node.admin, &["limit", command, "quota"], "");
+        eventually("the node has the limit", LIMIT, || run().good);
+
+        let output = run();
+        assert!(output.good && output.out.contains("5 of 5 left"), "{output:?}");
+        assert!(output.err.starts_with("warning: each instance counts"), "{output:?}");
+    }
 }
