@@ -71,9 +71,14 @@ impl ShardRunner {
 
         let mut runner = Self { event_loop, waker };
         if let Some(time) = std::env::var(QUOTA_VARIABLE).ok().and_then(|ns| ns.parse().ok()) {
-            with_loop!(runner, event_loop => event_loop.set_quota_time(Nanos(time)));
+            runner.set_quota_time(Nanos(time));
         }
         Ok(runner)
+    }
+
+    /// Changes the time after which commands are paused, for tests; see [`EventLoop::set_quota_time`].
+    pub fn set_quota_time(&mut self, time: Nanos) {
+        with_loop!(self, event_loop => event_loop.set_quota_time(time));
     }
 
     /// Returns a waker with which other threads wake the shard.

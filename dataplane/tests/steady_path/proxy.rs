@@ -10,12 +10,15 @@ use dataplane::publish::publication;
 use dataplane::shard::{ProtocolSetup, RunState, Setup, ShardHandle, ShardRunner};
 use driver::net::listen_on;
 use driver::select::{self, DriverPreference};
-use driver::{DriverKind, Waker};
-use proxy::{EndpointRegistry, access_log};
+use driver::{DriverKind, Service, Waker};
+use proxy::path_policy::PathPolicy;
+use proxy::script_policy::{ScriptGrant, ScriptPolicy};
+use proxy::{ActiveInputs, EndpointRegistry, access_log};
 use routing::config::filters::{Filter, Filters};
 use routing::config::input::{
     Backend, ConfigInput, Key, Limit, Listener, Match, Path, Route, Rule,
 };
+use shards::session::ServerMode;
 use shards::settings::Settings;
 use shards::time::Nanos;
 
@@ -74,7 +77,7 @@ fn serve(listener: &TcpListener) {
     }
 }
 
-fn draft(endpoint: SocketAddr, is_http2: bool) -> ConfigInput {
+pub(super) fn draft(endpoint: SocketAddr, is_http2: bool) -> ConfigInput {
     let rule = |path: &str, limits| Rule {
         matches: vec![Match { path: Path::Prefix(path.into()), ..Match::default() }],
         backends: vec![(1, Some(0))],
@@ -110,9 +113,29 @@ fn draft(endpoint: SocketAddr, is_http2: bool) -> ConfigInput {
     }
 }
 
+/// Starts a backend that runs [`serve`], and returns its address.
+pub(super) fn start_backend() -> SocketAddr {
+    let backend = TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoint = backend.local_addr().unwrap();
+    std::thread::spawn(move || serve(&backend));
+    endpoint
+}
+
+fn allow_lua() -> ActiveInputs {
+    let scripts = ScriptPolicy { grants: vec![ScriptGrant::everything()], lacks_cache: false };
+    let paths = Arc::new(PathPolicy { scripts, ..PathPolicy::unrestricted() });
+    ActiveInputs { paths, ..ActiveInputs::default() }
+}
+
+fn start_counting(_: &mut ShardRunner) {
+    count_futexes();
+    count_allocations(true);
+}
+
 pub(super) struct Server {
     pub(super) http: SocketAddr,
-    control: Arc<ShardHandle>,
+    pub(super) redis: SocketAddr,
+    pub(super) control: Arc<ShardHandle>,
     waker: Waker,
     thread: Option<std::thread::JoinHandle<()>>,
     log_handle: proxy::LogHandle,
@@ -120,19 +143,28 @@ pub(super) struct Server {
 
 impl Server {
     pub(super) fn start(driver: DriverKind) -> Self {
-        let backend = TcpListener::bind("127.0.0.1:0").unwrap();
-        let endpoint = backend.local_addr().unwrap();
-        std::thread::spawn(move || serve(&backend));
-        Self::in_front_of(driver, endpoint, false)
+        Self::in_front_of(driver, start_backend(), false)
     }
 
     pub(super) fn in_front_of(driver: DriverKind, endpoint: SocketAddr, is_http2: bool) -> Self {
+        Self::with_config(driver, draft(endpoint, is_http2), start_counting)
+    }
+
+    /// Starts a shard, whose thread calls `prepare` before the first turn.
+    pub(super) fn with_config(
+        driver: DriverKind,
+        config: ConfigInput,
+        prepare: fn(&mut ShardRunner),
+    ) -> Self {
+        let redis_listener = listen_on("127.0.0.1:0".parse().unwrap()).unwrap();
+        let redis = redis_listener.local_addr().unwrap();
         let listener = listen_on("127.0.0.1:0".parse().unwrap()).unwrap();
         let http = listener.local_addr().unwrap();
         let node: Arc<[Arc<ShardHandle>]> = Arc::new([Arc::default()]);
         let control = node[0].clone();
-        let snapshot = draft(endpoint, is_http2).compile().unwrap();
-        let served = EndpointRegistry::new(1).activate(snapshot, &[None]).unwrap();
+        let snapshot = config.compile().unwrap();
+        let served =
+            EndpointRegistry::new(1).activate_with(snapshot, &[None], &allow_lua()).unwrap();
         let served = publication(served.listening(vec![Some(Arc::new(listener.into()))]));
         let (mut senders, writer, log_handle) = access_log(1).unwrap();
         let null = || std::fs::OpenOptions::new().write(true).open("/dev/null");
@@ -149,7 +181,7 @@ impl Server {
             seed: 1,
         };
         let setup = Setup {
-            listeners: Vec::new(),
+            listeners: vec![(redis_listener.into(), Service::Resp(ServerMode::Standalone))],
             open_listeners: Vec::new(),
             protocols: ProtocolSetup { proxy: Some(proxy) },
             mesh: None,
@@ -166,13 +198,12 @@ impl Server {
             let (driver, _) = select::open(DriverPreference::Only(driver)).unwrap();
             let mut server = ShardRunner::new(driver, setup).unwrap();
             started.send(server.waker()).unwrap();
-            count_futexes();
-            count_allocations(true);
+            prepare(&mut server);
             server.run().unwrap();
             count_allocations(false);
         });
         let waker = start.recv().unwrap();
-        Self { http, control, waker, thread: Some(thread), log_handle }
+        Self { http, redis, control, waker, thread: Some(thread), log_handle }
     }
 }
 
@@ -196,7 +227,7 @@ const REQUESTS: [&str; 6] = [
 ];
 
 /// Reads `count` responses, each with the body `hello`.
-fn replies(client: &mut TcpStream, count: usize, buffer: &mut Vec<u8>) {
+pub(super) fn replies(client: &mut TcpStream, count: usize, buffer: &mut Vec<u8>) {
     let end = |seen: &[u8]| seen.ends_with(b"hello") || seen.ends_with(b"hello\r\n0\r\n\r\n");
     buffer.clear();
     let mut piece = [0; 16_384];
@@ -229,7 +260,7 @@ pub(super) fn load(clients: &mut [TcpStream], rounds: usize, depth: usize) {
 }
 
 /// Requests long responses and reads them as they arrive.
-fn load_long(clients: &mut [TcpStream], rounds: usize) {
+pub(super) fn load_long(clients: &mut [TcpStream], rounds: usize) {
     let mut piece = vec![0; 64 << 10];
     for path in ["/long", "/cached/long"].repeat(rounds) {
         let request = format!("GET {path} HTTP/1.1\r\nHost: shop.example\r\n\r\n");
