@@ -6,7 +6,7 @@ use io_uring::cqueue;
 use rustix::io::Errno;
 
 use super::Uring;
-use super::starved::Shortage;
+use super::starved::StarvationKind;
 use super::table::{Receive, ReceiveOp};
 use crate::driver::conn_slots::GENERATIONS;
 use crate::driver::{ConnKey, Event, RECEIVE_BUFFER_BYTES, RecvBuffer, Remainder};
@@ -129,7 +129,7 @@ impl Uring {
         if !more {
             conn.receive = Receive::Quiet;
         }
-        let shortage = Shortage::of(conn);
+        let kind = StarvationKind::of(conn);
         conn.is_retrying = false;
         if conn.receive_op == ReceiveOp::Poll {
             return self.readable(key, error_of(cqe.result()), events);
@@ -158,7 +158,7 @@ impl Uring {
                 events.push(Event::PeerClosed(key));
             }
             (Some(Errno::NOBUFS), _) => {
-                self.starved.push(key, shortage);
+                self.starved.push(key, kind);
                 self.starved_count += 1;
             }
             (Some(Errno::CANCELED), _) => self.to_rearm.push(key),

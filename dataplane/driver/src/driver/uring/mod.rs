@@ -95,7 +95,7 @@ pub struct Uring {
     to_rearm: Vec<ConnKey>,
     /// Connections whose receive has run out of buffers. The kernel hands out buffers in the order of
     /// submission, so these precede all other receives.
-    starved: starved::Starved,
+    starved: starved::StarvedReceives,
     starved_count: u64,
     completions: Vec<cqueue::Entry>,
     /// Events produced outside [`Driver::turn`], delivered by its next call.
@@ -158,7 +158,7 @@ impl Uring {
             detached: Vec::new(),
             watches: Vec::new(),
             to_rearm: Vec::new(),
-            starved: starved::Starved::default(),
+            starved: starved::StarvedReceives::default(),
             starved_count: 0,
             completions: Vec::new(),
             pending: Vec::new(),

@@ -11,7 +11,7 @@ use super::table::Conn;
 use crate::driver::{ConnKey, RECEIVE_BUFFERS};
 
 #[derive(Default)]
-pub(super) struct Starved {
+pub(super) struct StarvedReceives {
     /// Connections that wait for an ordinary buffer, longest waiting first.
     waiting: VecDeque<ConnKey>,
     /// Connections whose retried receive has failed in this turn. They keep their place.
@@ -20,16 +20,16 @@ pub(super) struct Starved {
     bulk: Vec<ConnKey>,
 }
 
-impl Starved {
+impl StarvedReceives {
     pub(super) fn is_empty(&self) -> bool {
         self.waiting.is_empty() && self.failed_again.is_empty() && self.bulk.is_empty()
     }
 
-    pub(super) fn push(&mut self, key: ConnKey, kind: Shortage) {
+    pub(super) fn push(&mut self, key: ConnKey, kind: StarvationKind) {
         match kind {
-            Shortage::First => self.waiting.push_back(key),
-            Shortage::Repeated => self.failed_again.push(key),
-            Shortage::Bulk => self.bulk.push(key),
+            StarvationKind::First => self.waiting.push_back(key),
+            StarvationKind::Repeated => self.failed_again.push(key),
+            StarvationKind::Bulk => self.bulk.push(key),
         }
     }
 
@@ -46,13 +46,13 @@ impl Starved {
 
 /// The way in which a receive has run out of buffers.
 #[derive(Clone, Copy)]
-pub(super) enum Shortage {
+pub(super) enum StarvationKind {
     First,
     Repeated,
     Bulk,
 }
 
-impl Shortage {
+impl StarvationKind {
     pub(super) fn of(conn: &Conn) -> Self {
         match conn.max_bulk_bytes {
             Some(_) => Self::Bulk,
@@ -80,15 +80,15 @@ mod tests {
     #[test]
     fn a_receive_that_fails_again_keeps_its_place() {
         let key = |index| ConnKey { index, generation: 0 };
-        let mut starved = Starved::default();
+        let mut starved = StarvedReceives::default();
         for index in 0..BUFFERS + 2 {
-            starved.push(key(index), Shortage::First);
+            starved.push(key(index), StarvationKind::First);
         }
         assert!(starved.next_batch().eq((0..BUFFERS).map(key)));
 
-        starved.push(key(0), Shortage::First);
-        starved.push(key(1), Shortage::Repeated);
-        starved.push(key(2), Shortage::Repeated);
+        starved.push(key(0), StarvationKind::First);
+        starved.push(key(1), StarvationKind::Repeated);
+        starved.push(key(2), StarvationKind::Repeated);
         assert!(starved.next_batch().eq([1, 2, BUFFERS, BUFFERS + 1, 0].map(key)));
         assert!(starved.is_empty());
     }
@@ -111,9 +111,9 @@ mod tests {
         // A whole batch of closed connections is ahead of it.
         driver.conn(key).unwrap().wanted = true;
         for index in 1..=BUFFERS {
-            driver.starved.push(ConnKey { index: key.index + index, ..key }, Shortage::First);
+            driver.starved.push(ConnKey { index: key.index + index, ..key }, StarvationKind::First);
         }
-        driver.starved.push(key, Shortage::First);
+        driver.starved.push(key, StarvationKind::First);
         peer.write_all(b"x").unwrap();
 
         events.clear();
