@@ -11,6 +11,7 @@ use base::stripes::StripeSet;
 use super::*;
 use crate::context::ClusterView;
 use crate::log::Log;
+use crate::moves::{CancelledMoves, Mover};
 
 const MOVE: Move =
     Move { id: 1, transfer: Transfer { from: 0, to: 1, stripes: StripeSet::ALL }, epochs: [1, 1] };
@@ -70,4 +71,21 @@ fn the_target_has_all_of_a_large_key_before_it_confirms_the_copy() {
         }
     }
     assert_eq!(copied_at, Some(key_bytes));
+}
+
+#[test]
+fn cancelled_moves_are_counted_with_their_last_reason() {
+    let mut cx = context();
+    let primary = Primary::new(&mut cx, false);
+    let mut mover = Mover::default();
+
+    for (count, reason) in [(1, CancelReason::Flush), (2, CancelReason::HoldTimeout)] {
+        let mut source = Source::new(&cx, MOVE);
+        source.abort(reason);
+        mover.source = Some(source);
+
+        // The map has no move, and the source still owns the slots.
+        mover.follow_map(&mut cx, &primary);
+        assert_eq!(mover.cancelled, Some(CancelledMoves { count, to: 2, reason }));
+    }
 }
