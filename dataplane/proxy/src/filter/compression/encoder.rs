@@ -226,6 +226,9 @@ impl Encoder {
         out: &mut Vec<u8>,
     ) -> Result<(), ProxyError> {
         let estimated_ns = estimated_ns(self.encoding(), input.len());
+        // The quota's clock starts at a `spend`, so only one on each side can measure a slow step.
+        base::spend(estimated_ns / 2);
+
         self.is_unused = false;
         self.unflushed_bytes += input.len();
         let is_block_full =
@@ -243,7 +246,7 @@ impl Encoder {
             let progress = progress.ok_or(ProxyError::EncodingFailed)?;
             out.truncate(start + progress.produced);
             if progress.is_done {
-                base::spend(estimated_ns);
+                base::spend(estimated_ns / 2);
                 return Ok(());
             }
             input = &input[progress.consumed..];
@@ -313,7 +316,11 @@ impl std::fmt::Debug for Encoder {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
     use std::io::Read;
+
+    use base::quota::{self, Clock, Quota};
+    use base::time::Nanos;
 
     use super::*;
     use crate::observe::request_id::Random;
@@ -380,6 +387,27 @@ mod tests {
                 "{bytes} for {alphabet} symbols"
             );
         }
+    }
+
+    #[test]
+    fn a_first_step_that_is_slower_than_its_estimate_uses_up_the_quota() {
+        thread_local!(static TIME: Cell<u64> = const { Cell::new(0) });
+
+        /// A whole quota passes between two readings.
+        fn read_slow_clock() -> Nanos {
+            Nanos(TIME.replace(TIME.get() + Quota::DEFAULT_TIME.0))
+        }
+
+        let is_used_up_by_one_step = |clock| {
+            let mut encoder = Encoder::new(Encoding::Brotli).unwrap();
+            quota::with_quota(Quota { time: Quota::DEFAULT_TIME, clock }, || {
+                encoder.encode(&[0; 6_000], Flush::Finish, &mut Vec::new()).unwrap();
+                quota::is_used_up()
+            })
+        };
+
+        assert!(!is_used_up_by_one_step(Clock::Estimates));
+        assert!(is_used_up_by_one_step(Clock::Monotonic(read_slow_clock)));
     }
 
     #[test]
