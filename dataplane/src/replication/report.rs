@@ -2,7 +2,9 @@
 
 use std::sync::atomic::Ordering;
 
-use replication::{Endpoint, MoveObstacle, MoveProgress, ReplicaInfo, Role, Topology, Upstream};
+use replication::{
+    CancelledMoves, Endpoint, MoveObstacle, MoveProgress, ReplicaInfo, Role, Topology, Upstream,
+};
 use shards::stripes::StripeSet;
 use shards::time::Nanos;
 
@@ -88,12 +90,7 @@ pub(super) fn status(
              it has {free} MiB free; raise maxmemory or remove keys"
         ));
     }
-    if let Some(moves) = progress.cancelled_moves.filter(|it| it.count >= MIN_REPORTED_CANCELS) {
-        problems.push(format!(
-            "the move of slots to node {} keeps being cancelled: {}",
-            moves.to, moves.reason
-        ));
-    }
+    problems.extend(progress.cancelled_moves.and_then(cancellation_problem));
     let map = session.cluster.map.as_ref();
     let index = map.and_then(|map| map.set_of(session.cluster.me));
     let set = map.map(|map| &map.sets[index.unwrap_or(0)]);
@@ -118,6 +115,13 @@ pub(super) fn status(
         saved_keys: session.standby.saved_keys().or_else(|| session.saved_keys.clone()),
         pairing: session.standby.pair.status(now),
     }
+}
+
+fn cancellation_problem(moves: CancelledMoves) -> Option<String> {
+    let CancelledMoves { count, to, reason } = moves;
+
+    (count >= MIN_REPORTED_CANCELS)
+        .then(|| format!("the move of slots to node {to} keeps being cancelled: {reason}"))
 }
 
 pub(super) fn log_changes(before: Option<&ReplicationStatus>, now: &ReplicationStatus) {
@@ -198,5 +202,24 @@ fn log_slow_replicas(before: Option<&ReplicationStatus>, now: &ReplicationStatus
     let handovers = |status: &ReplicationStatus| status.progress.counters.stall_handovers;
     if before.is_some_and(|before| handovers(before) < handovers(now)) {
         tracing::warn!("this node's disk is stalled, so it hands the cache over to a replica");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use replication::CancelReason;
+
+    use super::*;
+
+    #[test]
+    fn the_third_cancelled_move_is_a_problem_with_its_reason() {
+        let problem = |count| {
+            cancellation_problem(CancelledMoves { count, to: 2, reason: CancelReason::NoProgress })
+        };
+        let expected = "the move of slots to node 2 keeps being cancelled: \
+                        the copy has made no progress for 30 s";
+
+        assert_eq!(problem(2), None);
+        assert_eq!(problem(3).as_deref(), Some(expected));
     }
 }

@@ -1,16 +1,17 @@
-//! Moves a key that is far larger than the window of a move.
+//! Moves a key that is far larger than the window of a move, and counts the moves that fail.
 
 use std::sync::Arc;
 
 use base::ids::DbId;
 use base::replica_map::{ClusterSpec, ReplicaMap, ReplicaSet};
 use base::slot::slot_of;
-use base::slot_map::Transfer;
+use base::slot_map::{SlotMap, Transfer};
 use base::stripes::StripeSet;
 
 use super::*;
 use crate::context::ClusterView;
 use crate::log::Log;
+use crate::moves::{CancelledMoves, Mover};
 
 const MOVE: Move =
     Move { id: 1, transfer: Transfer { from: 0, to: 1, stripes: StripeSet::ALL }, epochs: [1, 1] };
@@ -70,4 +71,29 @@ fn the_target_has_all_of_a_large_key_before_it_confirms_the_copy() {
         }
     }
     assert_eq!(copied_at, Some(key_bytes));
+}
+
+#[test]
+fn cancelled_moves_are_counted_with_their_reason_until_one_finishes() {
+    let mut cx = context();
+    let primary = Primary::new(&mut cx, false);
+    let mut mover = Mover::default();
+    let mut slots = SlotMap::default();
+    Arc::make_mut(&mut cx.view.map).slots = Some(slots.clone());
+
+    for count in 1..=3 {
+        let mut source = Source::new(&cx, MOVE);
+        source.abort(CancelReason::HoldTimeout);
+        mover.source = Some(source);
+        mover.follow_map(&mut cx, &primary);
+
+        let expected = CancelledMoves { count, to: 2, reason: CancelReason::HoldTimeout };
+        assert_eq!(mover.cancelled, Some(expected));
+    }
+
+    mover.source = Some(Source::new(&cx, MOVE));
+    slots.reassign(MOVE.transfer);
+    Arc::make_mut(&mut cx.view.map).slots = Some(slots);
+    mover.follow_map(&mut cx, &primary);
+    assert_eq!(mover.cancelled, None);
 }
