@@ -34,6 +34,12 @@ impl SendList {
         std::mem::take(&mut self.0)
     }
 
+    /// Keeps a connection from [`Self::begin_flush`] for the next flush. It must still be marked as
+    /// listed.
+    pub fn put_back(&mut self, key: ConnKey) {
+        self.0.push(key);
+    }
+
     /// Gives back the emptied vector that [`Self::begin_flush`] returned, so that its allocation is
     /// reused.
     #[inline]

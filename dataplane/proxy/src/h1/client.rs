@@ -142,6 +142,11 @@ impl ClientConn {
         !self.input.bytes.is_empty()
     }
 
+    /// Whether the client has neither an open request nor unparsed input.
+    pub(crate) fn is_between_requests(&self) -> bool {
+        self.exchange().is_none() && !self.has_input()
+    }
+
     /// Whether no request can follow the current one.
     #[inline]
     pub(super) fn is_last(&self) -> bool {

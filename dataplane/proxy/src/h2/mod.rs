@@ -160,6 +160,12 @@ impl Connections {
         conn.map_or(0, |conn| conn.out.encoded() + conn.codec.queued().min(LARGE_BUFFER_BYTES))
     }
 
+    /// Whether a connection has neither an open stream nor deferred input.
+    pub(super) fn is_between_requests(&self, key: ConnKey) -> bool {
+        let conn = self.table.peek(key);
+        conn.is_some_and(|conn| conn.codec.open_streams() == 0 && conn.deferred.is_none())
+    }
+
     /// Updates a connection's share of the shard's `sum` of unsent bytes.
     pub(super) fn account(&mut self, key: ConnKey, sum: &mut usize) {
         let Some(conn) = self.table.get(key) else { return };

@@ -69,6 +69,8 @@ pub(crate) struct HeavyQueue {
     next_lane: usize,
     /// Estimated time of the long sends that the driver has not submitted yet.
     unsubmitted_ns: u64,
+    /// Whether the last turn had more heavy work than its quota allowed.
+    is_backlogged: bool,
 }
 
 impl HeavyQueue {
@@ -103,13 +105,17 @@ impl HttpProxy {
         cx: &mut Context<'_, D>,
         capacity: Capacity<'_>,
     ) {
-        if !self.heavy.is_empty()
+        if self.has_heavy_work() {
+            self.run_lanes(cx, capacity);
+        }
+    }
+
+    #[inline]
+    fn has_heavy_work(&self) -> bool {
+        !self.heavy.is_empty()
             || self.streams.has_ready()
             || self.paused_scripts() > 0
             || self.h3.waiting_clients() > 0
-        {
-            self.run_lanes(cx, capacity);
-        }
     }
 
     #[inline(never)]
@@ -117,6 +123,11 @@ impl HttpProxy {
         let explained = Nanos(quota::spent().0.saturating_mul(MAX_TIME_PER_ESTIMATE));
         let elapsed = cx.driver.monotonic().since(cx.now.mono);
         let light_work = elapsed.min(explained).min(MAX_LIGHT_WORK);
+
+        // This costs a system call, which pays only before a whole quota of work.
+        if self.heavy.is_backlogged {
+            self.flush_light_output(cx);
+        }
 
         quota::begin_part(light_work);
         self.admit_receives(cx, light_work);
@@ -136,6 +147,9 @@ impl HttpProxy {
                 quota::spend(cost::STEP_NS);
             }
         }
+
+        self.heavy.is_backlogged =
+            !self.heavy.receives.is_empty() || quota::is_used_up() && self.has_heavy_work();
     }
 
     fn lane_len(&self, lane: Lane) -> usize {

@@ -33,6 +33,39 @@ impl HttpProxy {
         self.heavy.unsubmitted_ns = 0;
     }
 
+    /// Sends and submits short requests and finished responses, so that they do not wait for the
+    /// turn's heavy work.
+    pub(super) fn flush_light_output<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let mut dirty = self.io.dirty.begin_flush(cx.driver);
+        let mut has_queued_sends = false;
+
+        for key in dirty.drain(..) {
+            if self.has_light_output(key) {
+                self.send_output(cx, key);
+                has_queued_sends |= cx.driver.send_pending(key) > 0;
+            } else {
+                self.io.dirty.put_back(key);
+            }
+        }
+        self.io.dirty.end_flush(dirty);
+
+        if has_queued_sends {
+            // The next poll of a broken driver fails, too, and ends the shard.
+            let _ = cx.driver.submit();
+        }
+    }
+
+    /// Whether a connection has short output that would not share its send with the results of
+    /// heavy work.
+    fn has_light_output(&self, key: ConnKey) -> bool {
+        let is_complete = match self.h1.clients.peek(key) {
+            Some(client) => client.is_between_requests(),
+            None => self.h1.backends.has(key) || self.h2.is_between_requests(key),
+        };
+
+        is_complete && (1..LONG_OUTPUT_BYTES).contains(&self.sendable_bytes(key))
+    }
+
     /// Whether a connection's long output can wait. A node that is short of memory leaves it to the
     /// kernel. An upload to an HTTP/1 backend would pile up meanwhile, and fail if a pooled
     /// connection closed.

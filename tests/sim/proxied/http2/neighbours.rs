@@ -135,6 +135,40 @@ fn short_bodies_are_compressed_a_few_at_a_time_and_leave_in_one_send() {
     });
 }
 
+/// As with io_uring, a send leaves only when it is submitted, at the latest by the next poll.
+#[test]
+fn light_requests_and_responses_leave_before_a_backlog_of_heavy_work() {
+    let mut scene = Scene::configured(&manifests("{type: Compression}"), WINDOW, 1);
+    let (light, light_backend) = forward_requests(&mut scene, 1, "identity");
+    let (clients, mut backends) = forward_requests(&mut scene, 32, "br");
+    scene.0.net.borrow_mut().rates.sends_at_once = false;
+
+    let response = noise_response(6_000);
+    backends.iter().for_each(|backend| put(&scene, *backend, &response));
+    run_turn(&mut scene);
+
+    put(&scene, light_backend[0], b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok");
+    run_turn(&mut scene);
+    let mut response = Vec::new();
+    take(&scene, light[0], &mut response);
+    assert!(response.ends_with(b"\r\n\r\nok"), "the light response waits");
+
+    put(&scene, light[0], b"GET /next HTTP/1.1\r\nHost: a\r\n\r\n");
+    run_turn(&mut scene);
+    backends.extend(light_backend);
+    let mut requests = Vec::new();
+    backends.iter().for_each(|backend| take(&scene, *backend, &mut requests));
+    assert!(String::from_utf8_lossy(&requests).contains("GET /next"), "the light request waits");
+
+    let mut received = vec![Vec::new(); clients.len()];
+    receive_all(&scene, &clients, &mut received);
+    assert!(received.iter().any(Vec::is_empty), "the backlog has ended too early");
+
+    scene.settle();
+    receive_all(&scene, &clients, &mut received);
+    assert!(received.iter().all(|bytes| bytes.ends_with(b"\r\n0\r\n\r\n")));
+}
+
 #[test]
 fn long_bodies_are_compressed_a_few_steps_at_a_time() {
     const LEN: u64 = 64 << 10;
