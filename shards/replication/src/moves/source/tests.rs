@@ -1,11 +1,11 @@
-//! Moves a key that is far larger than the window of a move.
+//! Moves a key that is far larger than the window of a move, and counts the moves that fail.
 
 use std::sync::Arc;
 
 use base::ids::DbId;
 use base::replica_map::{ClusterSpec, ReplicaMap, ReplicaSet};
 use base::slot::slot_of;
-use base::slot_map::Transfer;
+use base::slot_map::{SlotMap, Transfer};
 use base::stripes::StripeSet;
 
 use super::*;
@@ -74,18 +74,26 @@ fn the_target_has_all_of_a_large_key_before_it_confirms_the_copy() {
 }
 
 #[test]
-fn cancelled_moves_are_counted_with_their_last_reason() {
+fn cancelled_moves_are_counted_with_their_reason_until_one_finishes() {
     let mut cx = context();
     let primary = Primary::new(&mut cx, false);
     let mut mover = Mover::default();
+    let mut slots = SlotMap::default();
+    Arc::make_mut(&mut cx.view.map).slots = Some(slots.clone());
 
-    for (count, reason) in [(1, CancelReason::Flush), (2, CancelReason::HoldTimeout)] {
+    for count in 1..=3 {
         let mut source = Source::new(&cx, MOVE);
-        source.abort(reason);
+        source.abort(CancelReason::HoldTimeout);
         mover.source = Some(source);
-
-        // The map has no move, and the source still owns the slots.
         mover.follow_map(&mut cx, &primary);
-        assert_eq!(mover.cancelled, Some(CancelledMoves { count, to: 2, reason }));
+
+        let expected = CancelledMoves { count, to: 2, reason: CancelReason::HoldTimeout };
+        assert_eq!(mover.cancelled, Some(expected));
     }
+
+    mover.source = Some(Source::new(&cx, MOVE));
+    slots.reassign(MOVE.transfer);
+    Arc::make_mut(&mut cx.view.map).slots = Some(slots);
+    mover.follow_map(&mut cx, &primary);
+    assert_eq!(mover.cancelled, None);
 }
