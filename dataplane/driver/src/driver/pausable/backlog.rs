@@ -3,13 +3,9 @@
 #![forbid(unsafe_code)]
 
 use std::io::ErrorKind;
-use std::ops::Range;
 
-use crate::driver::conn_slots::MAX_HEAP_TABLE_BYTES;
-use crate::driver::{
-    ConnKey, Driver, Event, RECEIVE_BUFFER_BYTES, RECEIVE_BUFFERS, RecvBuffer, Remainder,
-    RetainedBuffer, make_room,
-};
+use super::owned::OwnedBuffers;
+use crate::driver::{ConnKey, Driver, Event, RECEIVE_BUFFER_BYTES, Wait, make_room};
 
 /// Queued bytes of one connection at which its receiving stops.
 const MAX_CONN_BYTES: u32 = 64 << 10;
@@ -19,74 +15,6 @@ const MAX_CONN_RECEIVES: u8 = 16;
 const SOFT_LIMIT_BYTES: usize = 1 << 20;
 /// Queued events at which the backlog is full. This leaves buffer IDs for two more polls.
 const MAX_EVENTS: usize = 32 << 10;
-/// Capacity for copies that is always kept for reuse.
-const KEPT_CAPACITY: usize = 64 << 10;
-
-/// Received bytes that no longer depend on a poll. Their IDs follow those of leased buffers.
-#[derive(Default)]
-pub(super) struct OwnedBuffers {
-    buffers: Vec<OwnedBuffer>,
-    copies: Vec<u8>,
-}
-
-enum OwnedBuffer {
-    Copied(Range<usize>),
-    Retained(RetainedBuffer),
-}
-
-impl OwnedBuffers {
-    pub(super) fn copy(&mut self, bytes: &[u8]) -> RecvBuffer {
-        let start = self.copies.len();
-        if start + bytes.len() > MAX_HEAP_TABLE_BYTES {
-            // The copies of a burst must not stay resident on the heap.
-            make_room(&mut self.copies, start + bytes.len());
-        }
-
-        self.copies.extend_from_slice(bytes);
-        self.add(OwnedBuffer::Copied(start..self.copies.len()), bytes.len())
-    }
-
-    #[inline(never)]
-    pub(super) fn retain_or_copy(
-        &mut self,
-        driver: &mut impl Driver,
-        buffer: RecvBuffer,
-    ) -> RecvBuffer {
-        match driver.retain(buffer) {
-            Some(retained) => self.add(OwnedBuffer::Retained(retained), buffer.len()),
-            None => self.copy(driver.bytes(buffer)),
-        }
-    }
-
-    fn add(&mut self, buffer: OwnedBuffer, len: usize) -> RecvBuffer {
-        let id = usize::from(RECEIVE_BUFFERS) + self.buffers.len();
-        let id = u16::try_from(id).expect("a full backlog is not polled");
-        self.buffers.push(buffer);
-
-        RecvBuffer { id, len: len as u32, remainder: Remainder::Unknown }
-    }
-
-    #[inline(never)]
-    pub(super) fn bytes(&self, buffer: RecvBuffer) -> &[u8] {
-        match &self.buffers[usize::from(buffer.id - RECEIVE_BUFFERS)] {
-            OwnedBuffer::Copied(range) => &self.copies[range.clone()],
-            OwnedBuffer::Retained(retained) => retained.bytes(),
-        }
-    }
-
-    /// Drops the buffers, and the memory that an earlier burst has left.
-    #[inline]
-    pub(super) fn clear(&mut self) {
-        if self.copies.capacity() > KEPT_CAPACITY && self.copies.len() < self.copies.capacity() / 16
-        {
-            self.copies = Vec::new();
-        }
-        if !self.buffers.is_empty() {
-            self.buffers.clear();
-            self.copies.clear();
-        }
-    }
-}
 
 /// A connection of the pausable work.
 #[derive(Clone, Copy, Default)]
@@ -184,7 +112,13 @@ impl Backlog {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.buffers.copies.len()
+        self.buffers.held_bytes()
+    }
+
+    /// [`OwnedBuffers::clear`] for an empty backlog.
+    #[inline]
+    pub(super) fn clear_buffers(&mut self, driver: &impl Driver, wait: Wait) -> Wait {
+        self.buffers.clear(driver, wait)
     }
 
     pub(super) fn is_full(&self, max_bytes: usize) -> bool {
@@ -199,8 +133,8 @@ impl Backlog {
             // Any event leads to another turn.
             Event::Woken if !self.is_empty() => {}
             Event::Received(key, buffer) => {
-                let copy = self.buffers.copy(driver.bytes(buffer));
-                self.events.push(Event::Received(key, copy));
+                let owned = self.buffers.keep(driver, buffer);
+                self.events.push(Event::Received(key, owned));
                 self.count_receive(driver, key, buffer.len);
             }
             event if self.postpones(&*driver, &event) => {}
@@ -235,7 +169,7 @@ impl Backlog {
     }
 
     fn count_receive(&mut self, driver: &mut impl Driver, key: ConnKey, len: u32) {
-        let is_crowded = self.buffers.copies.len() > SOFT_LIMIT_BYTES;
+        let is_crowded = self.bytes() > SOFT_LIMIT_BYTES;
         let Some(conn) = self.conn(key) else { return };
 
         conn.queued_bytes += len;
@@ -304,7 +238,6 @@ impl Backlog {
     #[cold]
     pub(super) fn release(&mut self, driver: &mut impl Driver, buffers: &mut OwnedBuffers) {
         std::mem::swap(&mut self.buffers, buffers);
-        self.buffers.copies.shrink_to(MAX_HEAP_TABLE_BYTES);
         self.resume_handled(driver);
 
         for index in 0..self.events.len() {

@@ -6,13 +6,14 @@
 //!
 //! ```text
 //! Pausable::turn -> own events, lease on their buffers        other events
-//!   pause: SharedDriver::poll -> copies in the backlog        other events
+//!   pause: SharedDriver::poll -> buffers in the backlog       other events
 //! Pausable::turn -> the backlog, then the new events          other events
 //! ```
 
 #![forbid(unsafe_code)]
 
 mod backlog;
+mod owned;
 #[cfg(test)]
 mod tests;
 
@@ -31,7 +32,8 @@ use super::{
     BufferLease, ConnKey, Driver, DriverKind, Event, Gather, ListenerId, MovedTls, PathCounts,
     Payload, ReceiveMode, RecvBuffer, RetainedBuffer, Security, Socket, Wait, Waker,
 };
-use backlog::{Backlog, OwnedBuffers};
+use backlog::Backlog;
+use owned::OwnedBuffers;
 
 /// Maximum buffers of a poll that are leased. Half of a ring's buffers may be retained, and
 /// the polls of a pause need some, too.
@@ -74,8 +76,13 @@ impl<D: Driver> SharedDriver<D> {
             && self.backlog.try_borrow_mut().is_ok_and(|backlog| !backlog.is_full(max_bytes))
     }
 
-    fn max_leased_buffers(&self) -> usize {
-        if self.expects_pauses.get() { MAX_LEASED_BUFFERS } else { usize::MAX }
+    /// The limit of a lease, while the pausable work has already retained `retained_count` buffers.
+    fn max_leased_buffers(&self, retained_count: usize) -> usize {
+        if self.expects_pauses.get() {
+            MAX_LEASED_BUFFERS.saturating_sub(retained_count)
+        } else {
+            usize::MAX
+        }
     }
 
     /// The received bytes that wait for the paused work.
@@ -194,13 +201,15 @@ impl<D: Driver> Driver for Pausable<D> {
 
         self.sends = 0;
         self.lease = None;
-        self.buffers.clear();
+        let mut wait = self.buffers.clear(driver, wait);
 
-        let has_backlog = !backlog.is_empty();
-        if has_backlog {
+        if backlog.is_empty() {
+            wait = backlog.clear_buffers(driver, wait);
+        } else {
             backlog.release(driver, &mut self.buffers);
+            wait = Wait::Poll;
         }
-        driver.turn(if has_backlog { Wait::Poll } else { wait }, events)?;
+        driver.turn(wait, events)?;
 
         let mut unclaimed_count = 0;
         for event in events.iter_mut() {
@@ -210,7 +219,8 @@ impl<D: Driver> Driver for Pausable<D> {
                 && !buffer.is_notification()
             {
                 if self.lease.is_none() {
-                    self.lease = driver.lease(self.shared.max_leased_buffers());
+                    let retained_count = self.buffers.retained_count();
+                    self.lease = driver.lease(self.shared.max_leased_buffers(retained_count));
                 }
                 if self.lease.is_none() || !BufferLease::includes(*buffer) {
                     *buffer = self.buffers.retain_or_copy(driver, *buffer);

@@ -2,12 +2,13 @@
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
+use std::os::unix::net::UnixStream;
 
 use super::*;
-use crate::driver::RECEIVE_BUFFERS;
 use crate::driver::epoll::Epoll;
 use crate::driver::test_support::has_uring;
 use crate::driver::uring::Uring;
+use crate::driver::{RECEIVE_BUFFER_BYTES, RECEIVE_BUFFERS};
 
 macro_rules! on_both_drivers {
     ($test:ident) => {
@@ -125,6 +126,46 @@ fn a_flood_is_throttled_and_arrives_in_order() {
         });
     }
     on_both_drivers!(test);
+}
+
+#[test]
+fn a_pause_retains_full_buffers_of_the_ring_and_leaves_some_for_others() {
+    const CLIENTS: u8 = 140;
+    if !has_uring() {
+        return;
+    }
+
+    let mut scene = Scene::new(Uring::new().unwrap());
+    let (socket, mut other) = UnixStream::pair().unwrap();
+    let other_key = scene.shared.borrow().open(OwnedFd::from(socket).into()).unwrap();
+
+    // The bytes are there before each receive begins, so it fills a whole buffer.
+    for number in 0..CLIENTS {
+        let (socket, mut client) = UnixStream::pair().unwrap();
+        client.write_all(&[number; RECEIVE_BUFFER_BYTES]).unwrap();
+
+        let key = scene.driver.open(OwnedFd::from(socket).into()).unwrap();
+        scene.pause_until_queued(key, RECEIVE_BUFFER_BYTES);
+    }
+    assert_eq!(scene.shared.backlog_bytes(), usize::from(CLIENTS) * RECEIVE_BUFFER_BYTES);
+
+    let buffers = scene.receive();
+    assert_eq!(scene.driver.buffers.retained_count(), usize::from(RECEIVE_BUFFERS / 2));
+
+    for _ in 0..RECEIVE_BUFFERS {
+        other.write_all(b"x").unwrap();
+        let mut events = Vec::new();
+        while !events.iter().any(|event: &Event| event.conn() == Some(other_key)) {
+            events.clear();
+            scene.shared.poll(&mut events).unwrap();
+        }
+    }
+
+    assert_eq!(scene.driver.recv_starved(), 0);
+    assert_eq!(buffers.len(), usize::from(CLIENTS));
+    for (number, buffer) in (0..CLIENTS).zip(buffers) {
+        assert!(scene.driver.bytes(buffer) == [number; RECEIVE_BUFFER_BYTES]);
+    }
 }
 
 #[test]
