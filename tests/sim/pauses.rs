@@ -261,6 +261,33 @@ fn pauses_do_not_count_as_the_time_of_a_command() {
 }
 
 #[test]
+fn completed_sends_are_yield_points() {
+    const SUBSCRIBERS: u64 = 50;
+    let mut scene = Scene::limited(1);
+    let net = scene.node.net.clone();
+
+    for _ in 0..SUBSCRIBERS {
+        let link = net.borrow_mut().connect().unwrap();
+        net.borrow_mut().write(link, b"SUBSCRIBE news\r\n");
+        scene.settle();
+    }
+
+    scene.node.set_quota_time(Nanos(0));
+    net.borrow_mut().write(scene.client, b"PUBLISH news text\r\n");
+    deliver_all(&net);
+    while !deliver_all(&net) {
+        scene.node.step(0);
+    }
+
+    // The turn that has sent the messages is over. The next one handles their completions.
+    let polls_before = net.borrow().counts.polls;
+    scene.settle();
+
+    assert!(net.borrow().counts.polls - polls_before >= SUBSCRIBERS);
+    assert_eq!(scene.read(scene.client), format!(":{SUBSCRIBERS}\r\n"));
+}
+
+#[test]
 #[ignore = "ci: slow"]
 fn the_pauses_of_a_script_do_not_depend_on_addresses() {
     let script = "EVAL \"local t = {} for i=1,3000 do t[{}] = string.rep('x', i % 300) t[{}] = nil end \

@@ -597,6 +597,7 @@ impl RespServer {
         self.client_budget.proxied.watch_outputs(now);
         self.client_budget.proxied.poll_subscribers(&*cx.driver, now);
         for conn in self.conns.iter_mut().filter(|conn| conn.send.in_flight() > 0) {
+            store::pace::lookup();
             if !conn.session.is_subscriber() {
                 conn.send.look(cx.driver, conn.key, now);
             } else if now.since(conn.send.since()) >= DELIVERY_POLL_DELAY {

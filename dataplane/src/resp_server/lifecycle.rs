@@ -5,6 +5,7 @@
 use driver::{ConnKey, Driver, Listener, Owner, Service, Socket};
 use shards::command::Shard;
 use shards::ids::ClientId;
+use shards::quota;
 use shards::reply::Protocol;
 use shards::session::{ServerMode, Session};
 use store::stats::MemcachedStat;
@@ -17,6 +18,9 @@ use super::output::export::end_dumps;
 use super::output::pubsub::number_of;
 use crate::shard::Context;
 use crate::shard::message::AcceptedConn;
+
+/// Estimated time to release a client and close its socket.
+const CLOSE_NS: u64 = 5_000;
 
 impl RespServer {
     /// Assigns an ID to a new client, or rejects it while draining or above `maxclients`.
@@ -190,6 +194,7 @@ impl RespServer {
         } else {
             cx.driver.close(key);
         }
+        quota::spend(CLOSE_NS);
     }
 
     /// Releases all state of a client but its socket. Returns `false` if it has already left.

@@ -111,6 +111,8 @@ impl RespServer {
         let now = cx.now;
         let mut idle: Vec<ConnKey> = Vec::new();
         for conn in self.conns.iter_mut() {
+            store::pace::item();
+
             // A client that is reading a long reply is active, even though no send has completed.
             if conn.send.look(cx.driver, conn.key, now.mono) > conn.session.last_seen.mono {
                 conn.session.last_seen = now;

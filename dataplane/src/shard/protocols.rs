@@ -32,6 +32,8 @@ use crate::relay::{self, Relay};
 use crate::resp_proxy::{FilterClient, RespProxy};
 use crate::resp_server::{self, RespServer};
 
+/// Estimated time of an event without commands, such as a completed send whose buffer is freed.
+const EVENT_NS: u64 = 400;
 /// Estimated time of an event of the relay or the Redis proxy.
 const FORWARDING_NS: u64 = 1_000;
 /// Maximum number of commands from other shards that a shard accepts per event loop iteration:
@@ -144,6 +146,7 @@ impl Protocols {
             }
             Event::Sent(conn, payload) if is_for_server(conn) => {
                 self.resp.send_completed(cx, conn, payload);
+                quota::spend(EVENT_NS);
             }
             Event::Woken => std::mem::forget(event),
             event => return self.dispatch(cx, event),
@@ -153,6 +156,7 @@ impl Protocols {
 
     #[inline(never)]
     fn dispatch<D: Driver>(&mut self, cx: &mut Context<'_, D>, event: Event) -> io::Result<()> {
+        quota::spend(EVENT_NS);
         if cx.departures.concern(&event) {
             cx.continue_departure(event);
             return Ok(());

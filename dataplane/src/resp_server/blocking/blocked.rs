@@ -599,6 +599,7 @@ impl Blocking<'_> {
             self.blocked.numbers.iter().map(|(client, n)| (*n, *client)).collect();
         waiting.sort_unstable_by_key(|(number, _)| *number);
         for (number, client) in waiting {
+            store::pace::lookup();
             if let Some((_, Waiter::Command { reply_to, command, .. })) =
                 self.blocked.queue.get(number)
                 && let Some(reply) = cx.shard.redirect_blocked(
@@ -620,6 +621,7 @@ impl Blocking<'_> {
     pub(in crate::resp_server) fn end_waits<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         self.blocked.ending.clear();
         for (client, seq, end) in std::mem::take(&mut self.blocked.ends) {
+            store::pace::lookup();
             let number = self.blocked.numbers.get(&client);
             let waiter = number.and_then(|number| self.blocked.queue.get(*number));
             let waits = matches!(
