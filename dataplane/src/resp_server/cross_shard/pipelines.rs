@@ -302,6 +302,11 @@ impl RespServer {
             return 0;
         }
 
+        // MULTI queues the requests here. Counting the rest for each of them would take quadratic time.
+        if conn.session.transaction.is_some() {
+            return 0;
+        }
+
         let is_together = |entry: &&BatchEntry| entry.origin == first.origin && entry.fault == 0;
         let wanted = entries.iter().take_while(is_together).count();
         let together = &entries[..conn.admit_to_group(wanted, self.client_budget.limit())];
