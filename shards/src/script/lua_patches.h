@@ -10,6 +10,7 @@ void corelane_lua_spend(lua_State *L, size_t steps);
 void corelane_lua_yield(size_t steps);
 
 #define BYTES_PER_STEP 4
+#define VALUES_PER_YIELD 1024
 
 #if defined(lstring_c) || defined(lgc_c) || defined(lvm_c)
 
@@ -68,6 +69,18 @@ TString *luaS_newlstr(lua_State *L, const char *str, size_t len) {
 /* Renames Lua's own definition, which follows in lstring.c. */
 #define luaS_newlstr luaS_newlstr_unused
 
+/* Yields while the string table is resized. Only luaS_resize uses gco2ts, once for each string. */
+
+static TString *rehashed_string(GCObject *object) {
+  if (object->ts.tsv.hash % VALUES_PER_YIELD == 0) {
+    corelane_lua_yield(VALUES_PER_YIELD);
+  }
+  return &object->ts;
+}
+
+#undef gco2ts
+#define gco2ts(object) (&rehashed_string(object)->tsv)
+
 #endif
 
 /*
@@ -94,6 +107,15 @@ void luaC_step(lua_State *L) {
 
 /* Renames Lua's own definition, which follows in lgc.c. */
 #define luaC_step luaC_step_once
+
+/*
+ * Yields while a table is marked, which Lua does in one step. The collector uses this macro for each
+ * value that it marks. The value's address serves as a counter.
+ */
+
+#undef checkconsistency
+#define checkconsistency(value) \
+  ((size_t)(value) / sizeof(TValue) % VALUES_PER_YIELD ? (void)0 : corelane_lua_yield(VALUES_PER_YIELD))
 
 /* The number of results that the caller of the running C function takes, or LUA_MULTRET. */
 int corelane_lua_wanted_results(lua_State *L) {
