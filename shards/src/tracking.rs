@@ -187,6 +187,7 @@ impl Tracking {
         pace::lookup();
 
         let Some(readers) = self.readers.get_mut(key) else {
+            pace::lookup();
             self.key_bytes += key.len();
             self.items += 1;
             self.readers.insert(key.into(), BTreeSet::from([connection]));

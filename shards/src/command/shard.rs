@@ -291,7 +291,7 @@ impl Shard {
 
     /// Removes the watches of a client that disconnected during WATCH.
     pub fn forget_watches(&mut self, client: ClientId, watched: &[(DbId, Box<[u8]>)]) {
-        let slots = watched.iter().map(|(_, key)| crate::slot::slot_of(key));
+        let slots = store::pace::each(watched).map(|(_, key)| crate::slot::slot_of(key));
         transaction::request_unwatch(self, client, slots);
     }
 

@@ -27,7 +27,7 @@ pub(super) struct Gather {
     args: OwnedArgs,
     home: ShardId,
     db: DbId,
-    /// The keys that other shards own, each with its shard.
+    /// The keys that other shards own, each with its shard, until they are sent back.
     remote_keys: Vec<(ShardId, Box<[u8]>)>,
     /// The command's reply, once it has run.
     reply: Option<Reply>,
@@ -115,9 +115,9 @@ impl Gather {
     /// Sends `remote_keys`, which are in the order of [`Self::remote_keys`], to their shards.
     fn put_back(&mut self, remote_keys: Vec<(bool, Visitor)>) -> StageOutcome {
         let mut parts = Parts::new();
-        for ((changed, Visitor { key, entry }), &(home, _)) in
-            pace::each(remote_keys).zip(&self.remote_keys)
-        {
+        let homes = std::mem::take(&mut self.remote_keys).into_iter().map(|(home, _)| home);
+
+        for ((changed, Visitor { key, entry }), home) in pace::each(remote_keys).zip(homes) {
             let work = match (changed, entry) {
                 (true, Some(entry)) => Work::Return { key: key.clone(), entry },
                 (true, None) => Work::Remove(key.clone(), None),

@@ -43,7 +43,7 @@ pub(super) fn arrays(mut replies: Vec<Reply>, protocol: Protocol) -> Reply {
         return error;
     }
     let heads: Vec<(i64, usize)> =
-        replies.iter().map(|reply| head(&reply.bytes).unwrap_or((0, 0))).collect();
+        pace::each(&replies).map(|reply| head(&reply.bytes).unwrap_or((0, 0))).collect();
     let mut uninterrupted = Reply::new(protocol);
     uninterrupted.array(heads.iter().map(|(n, _)| *n as usize).sum());
     for (mut reply, (_, skip)) in pace::each(replies).zip(heads) {

@@ -329,11 +329,12 @@ impl MultiShardOp {
             }
             protocol = hello_of(spec, &args).unwrap_or(protocol);
         }
-        let watched = session.watched.take();
-        let homes = watched.iter().map(|(_, key)| slot_of(key));
-        let mut watching: Vec<ShardId> =
-            homes.clone().map(|slot| start.partition.home(slot)).collect();
-        slots.extend(homes);
+        let mut watching = Vec::new();
+        for (_, key) in pace::each(session.watched.take()) {
+            let slot = slot_of(&key);
+            watching.push(start.partition.home(slot));
+            slots.push(slot);
+        }
         pace::sort_unstable_by(&mut watching, Ord::cmp);
         watching.dedup();
         let locks = if has_deferred_script || queue.iter().any(|(spec, _)| spec.changes_catalog()) {

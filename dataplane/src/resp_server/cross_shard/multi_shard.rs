@@ -321,7 +321,7 @@ impl RespServer {
         let Some(mut conn) = conn else {
             // The client has disconnected.
             cx.shard.forget_watches(client, &watch);
-            return;
+            return store::pace::free(watch);
         };
         if conn.reply.bytes.capacity() == 0 {
             conn.reply.bytes = self.pool.take();
@@ -338,6 +338,7 @@ impl RespServer {
         conn.send.enlist(key, &mut self.dirty);
         self.conns.put(conn);
         self.charge_long_replies(cx, key);
+        store::pace::free(watch);
     }
 
     fn outcome<D: Driver>(

@@ -185,6 +185,7 @@ pub(crate) fn linsert(c: &mut Context<'_>) -> Done {
 fn find(list: View<'_, List>, wanted: &[u8]) -> Option<usize> {
     let (mut rank, mut found) = (0, false);
     list.walk(0..list.len(), End::Left, |element| {
+        pace::item();
         found = element == wanted;
         rank += usize::from(!found);
         !found
@@ -202,6 +203,7 @@ pub(crate) fn lrem(c: &mut Context<'_>) -> Done {
     let removed = c.change(c.key(1), |list: &mut Change<'_, List>| {
         let (len, mut seen, mut found) = (list.view().len(), 0, Vec::new());
         list.view().walk(0..len, from, |element| {
+            pace::item();
             if element == wanted {
                 found.push(if from == End::Left { seen } else { len - 1 - seen });
             }
@@ -266,6 +268,7 @@ pub(crate) fn lpos(c: &mut Context<'_>) -> Done {
     if let Some(list) = list {
         let len = list.len();
         list.walk(0..len, from, |element| {
+            pace::item();
             if element == wanted && skip > 0 {
                 skip -= 1;
             } else if element == wanted {

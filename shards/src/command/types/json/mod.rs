@@ -84,7 +84,10 @@ impl<'a> Plan<'a> {
                 parents.entry(parent.to_vec()).or_default().push(*position);
                 false
             }
-            _ => true,
+            _ => {
+                pace::item();
+                true
+            }
         });
         for (parent, mut positions) in parents {
             pace::item();
