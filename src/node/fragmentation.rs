@@ -52,8 +52,12 @@ impl Fragmentation {
     }
 
     /// Whether a trim should not wait for the next check. It costs less than compaction, so it comes first.
+    /// Until compaction is due, a trim is not repeated for the memory that the last one has left.
     pub(super) fn needs_trim(&self, resident_bytes: u64, used_bytes: u64) -> bool {
-        self.excess(resident_bytes, used_bytes) > accepted_excess(used_bytes) / 2
+        let accepted = accepted_excess(used_bytes);
+        let threshold = (self.untrimmable + accepted / 4).clamp(accepted / 2, accepted);
+
+        self.excess(resident_bytes, used_bytes) > threshold
     }
 
     /// Whether so much memory is unused that a trim is worth delaying the clients.
@@ -94,6 +98,20 @@ mod tests {
 
         fragmentation.check(used, used);
         assert!(fragmentation.is_wasteful(900 * MIB, used));
+    }
+
+    #[test]
+    fn a_fruitless_trim_is_repeated_only_after_growth_or_before_compaction() {
+        let mut fragmentation = Fragmentation::default();
+        let used = 600 * MIB;
+        fragmentation.check(used, used);
+
+        fragmentation.note_trim(655 * MIB, used);
+        assert!(!fragmentation.needs_trim(680 * MIB, used));
+        assert!(fragmentation.needs_trim(681 * MIB, used));
+
+        fragmentation.note_trim(800 * MIB, used);
+        assert!(fragmentation.needs_trim(701 * MIB, used));
     }
 
     #[test]
