@@ -247,7 +247,7 @@ impl Reply {
     }
 
     /// Like [`Self::bulk`], without a yield point for a short string.
-    #[inline]
+    #[inline(always)]
     fn put_bulk(&mut self, bytes: &[u8]) {
         if bytes.len() >= 100 {
             return self.long_bulk(bytes);
@@ -283,7 +283,7 @@ impl Reply {
     }
 
     /// Appends a stored value as a bulk string. A large one is referenced, not copied.
-    #[inline]
+    #[inline(always)]
     pub fn value(&mut self, value: Value<'_>) {
         match value {
             Value::Inline(bytes) => self.put_bulk(bytes),
