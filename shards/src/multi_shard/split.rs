@@ -29,6 +29,11 @@ use super::sort::Sort;
 use super::staged::{StageOutcome, StagedCommand};
 use super::sub_command::{SubCommand, SubReply, Work, missing_reply, refused};
 
+/// Keys that are assigned to sub-commands between two yield points.
+const KEYS_PER_YIELD: usize = 256;
+/// Estimated time to check whether one key belongs to a sub-command.
+const KEY_NS: u64 = 25;
+
 /// Sub-commands, each with its destination shard.
 pub(super) type Parts = Vec<(ShardId, SubCommand)>;
 
@@ -272,12 +277,17 @@ impl<'a> Splitter<'a> {
         let (mut parts, mut picked) = (Parts::new(), Vec::with_capacity(args.len()));
         let mut next = homes.iter().min();
         while let Some(home) = next {
-            pace::bytes(8 * homes.len());
             picked.clear();
             picked.push(0);
-            for (n, _) in spec.keys.of(args).zip(homes).filter(|(_, other)| *other == home) {
-                picked.extend(n..n + spec.keys.step as usize);
+
+            let mut positions = spec.keys.of(args);
+            for chunk in homes.chunks(KEYS_PER_YIELD) {
+                base::spend(chunk.len() as u64 * KEY_NS);
+                for (_, n) in chunk.iter().zip(&mut positions).filter(|(other, _)| *other == home) {
+                    picked.extend(n..n + spec.keys.step as usize);
+                }
             }
+
             parts.push(self.part(*home, Work::Command(spec, args.pick(&picked))));
             next = homes.iter().filter(|other| *other > home).min();
         }
