@@ -19,10 +19,8 @@ fn all_bytes_of_a_string_are_hashed() {
     assert!(order(0) != order(50) || order(0) != order(101));
 }
 
-#[test]
-fn the_collector_yields_while_it_marks_a_long_table() {
-    let lua = mlua::Lua::new();
-    lua.load("numbers = {} for n = 1, 100 * 1024 do numbers[n] = n end").exec().unwrap();
+fn count_pauses_of_collection(lua: &mlua::Lua) -> usize {
+    lua.gc_collect().unwrap(); // frees the garbage first
 
     let mut pauses = 0;
     let mut pause = || {
@@ -31,6 +29,17 @@ fn the_collector_yields_while_it_marks_a_long_table() {
     };
     let quota = Quota { time: Nanos(0), clock: Clock::Estimates };
     with_quota(quota, || with_pause(&mut pause, || lua.gc_collect().unwrap()));
+    pauses
+}
 
-    assert!(pauses >= 100, "{pauses}");
+#[test]
+fn the_collector_yields_within_a_long_table_and_between_its_steps() {
+    let lua = mlua::Lua::new();
+    let without_table = count_pauses_of_collection(&lua);
+
+    lua.load("numbers = {} for n = 1, 256 * 1024 do numbers[n] = n end").exec().unwrap();
+    let with_table = count_pauses_of_collection(&lua);
+
+    assert!(without_table > 50, "{without_table}");
+    assert!(with_table > without_table + 200, "{with_table} and {without_table}");
 }

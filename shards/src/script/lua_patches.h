@@ -108,6 +108,37 @@ void luaC_step(lua_State *L) {
 /* Renames Lua's own definition, which follows in lgc.c. */
 #define luaC_step luaC_step_once
 
+/* Lua's full collection, with a yield point after each step. */
+
+static l_mem singlestep(lua_State *L);
+static void markroot(lua_State *L);
+
+static void collect_until(lua_State *L, int phase) {
+  while (G(L)->gcstate != phase) {
+    corelane_lua_yield((size_t)singlestep(L) / 2);
+  }
+}
+
+void luaC_fullgc(lua_State *L) {
+  global_State *state = G(L);
+  if (state->gcstate <= GCSpropagate) {
+    /* Abandons the marking. The sweep makes all objects white again. */
+    state->sweepstrgc = 0;
+    state->sweepgc = &state->rootgc;
+    state->gray = NULL;
+    state->grayagain = NULL;
+    state->weak = NULL;
+    state->gcstate = GCSsweepstring;
+  }
+  collect_until(L, GCSfinalize);
+
+  markroot(L);
+  collect_until(L, GCSpause);
+  state->GCthreshold = (state->estimate / 100) * state->gcpause;
+}
+
+#define luaC_fullgc luaC_fullgc_unused
+
 /*
  * Yields while a table is marked, which Lua does in one step. The collector uses this macro for each
  * value that it marks. The value's address serves as a counter.
