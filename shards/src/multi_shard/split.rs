@@ -339,7 +339,8 @@ impl<'a> Splitter<'a> {
     /// to.
     fn names(&self, topic: Topic) -> Vec<&'a [u8]> {
         let topics = self.topics.into_iter();
-        topics.flat_map(|topics| &topics.0[topic as usize]).map(|name| &**name).collect()
+        let names = topics.flat_map(|topics| &topics.0[topic as usize]);
+        pace::each(names).map(|name| &**name).collect()
     }
 
     /// Builds a subscribe (`listens`) or unsubscribe sub-command for each other shard that must
@@ -350,7 +351,7 @@ impl<'a> Splitter<'a> {
         let reported = |shard: ShardId| -> Vec<Box<[u8]>> {
             let reported =
                 |name: &&&[u8]| topic.is_known_everywhere(name) || self.home(name) == shard;
-            names.iter().filter(reported).map(|name| Box::from(*name)).collect()
+            pace::each(&names).filter(reported).map(|name| Box::from(*name)).collect()
         };
         others
             .map(|shard| (shard, reported(shard)))
