@@ -2,7 +2,7 @@
 
 #![forbid(unsafe_code)]
 
-use store::glob;
+use store::{glob, pace};
 
 use crate::command::Group;
 use crate::command::lookup::find;
@@ -305,7 +305,7 @@ fn command_and_keys(c: &Context<'_>) -> Result<(&'static CommandSpec, Vec<usize>
     }
     let numbers: Vec<usize> = (2..c.args.len()).collect();
     let line = c.args.pick(&numbers);
-    let keys: Vec<usize> = spec.keys.of(&line.as_args()).map(|n| n + 2).collect();
+    let keys: Vec<usize> = pace::each(spec.keys.of(&line.as_args())).map(|n| n + 2).collect();
     // Keys counted by `numkeys` are mandatory. Scripts may have none, so an invalid count means no
     // keys there.
     let needs_keys = (spec.keys.counted > 0 || spec.keys == KeySpec::STREAMS)

@@ -139,8 +139,11 @@ fn insert(c: &mut Context<'_>, index: Option<i64>, first: usize) -> Done {
         let at = index.map_or(len, |index| if index < 0 { index + len } else { index });
         let at = usize::try_from(at).ok().filter(|at| *at <= items.len());
         let at = at.ok_or(CommandError::Text("ERR index out of bounds"))?;
-        Ok(Some((Some(Edit::Splice(at..at, new.clone())), items.len() + new.len())))
+        let copies = pace::each(&new).cloned().collect();
+        Ok(Some((Some(Edit::Splice(at..at, copies)), items.len() + new.len())))
     })?;
+    pace::free(new);
+
     reply_each(c.reply, &path, results, Reply::count)
 }
 
