@@ -29,6 +29,11 @@ use super::sort::Sort;
 use super::staged::{StageOutcome, StagedCommand};
 use super::sub_command::{SubCommand, SubReply, Work, missing_reply, refused};
 
+/// Keys that are assigned to sub-commands between two yield points.
+const KEYS_PER_YIELD: usize = 256;
+/// Estimated time to check whether one key belongs to a sub-command.
+const KEY_NS: u64 = 25;
+
 /// Sub-commands, each with its destination shard.
 pub(super) type Parts = Vec<(ShardId, SubCommand)>;
 
@@ -272,12 +277,17 @@ impl<'a> Splitter<'a> {
         let (mut parts, mut picked) = (Parts::new(), Vec::with_capacity(args.len()));
         let mut next = homes.iter().min();
         while let Some(home) = next {
-            pace::bytes(8 * homes.len());
             picked.clear();
             picked.push(0);
-            for (n, _) in spec.keys.of(args).zip(homes).filter(|(_, other)| *other == home) {
-                picked.extend(n..n + spec.keys.step as usize);
+
+            let mut positions = spec.keys.of(args);
+            for chunk in homes.chunks(KEYS_PER_YIELD) {
+                base::spend(chunk.len() as u64 * KEY_NS);
+                for (_, n) in chunk.iter().zip(&mut positions).filter(|(other, _)| *other == home) {
+                    picked.extend(n..n + spec.keys.step as usize);
+                }
             }
+
             parts.push(self.part(*home, Work::Command(spec, args.pick(&picked))));
             next = homes.iter().filter(|other| *other > home).min();
         }
@@ -329,7 +339,8 @@ impl<'a> Splitter<'a> {
     /// to.
     fn names(&self, topic: Topic) -> Vec<&'a [u8]> {
         let topics = self.topics.into_iter();
-        topics.flat_map(|topics| &topics.0[topic as usize]).map(|name| &**name).collect()
+        let names = topics.flat_map(|topics| &topics.0[topic as usize]);
+        pace::each(names).map(|name| &**name).collect()
     }
 
     /// Builds a subscribe (`listens`) or unsubscribe sub-command for each other shard that must
@@ -340,7 +351,7 @@ impl<'a> Splitter<'a> {
         let reported = |shard: ShardId| -> Vec<Box<[u8]>> {
             let reported =
                 |name: &&&[u8]| topic.is_known_everywhere(name) || self.home(name) == shard;
-            names.iter().filter(reported).map(|name| Box::from(*name)).collect()
+            pace::each(&names).filter(reported).map(|name| Box::from(*name)).collect()
         };
         others
             .map(|shard| (shard, reported(shard)))
