@@ -594,24 +594,25 @@ fn https_jobs_verify_certificates() {
     assert_eq!(upstream.requests(), 1);
 }
 
-/// An HTTP job with `direct: true` bypasses the node's routes. The test needs a second name for
-/// 127.0.0.1 in /etc/hosts.
+/// An HTTP job with `direct: true` bypasses the node's routes.
 #[test]
 fn direct_requests_bypass_the_routes() {
-    let hosts = fs::read_to_string("/etc/hosts").unwrap_or_default();
-    let names = hosts.lines().filter_map(|line| line.strip_prefix("127.0.0.1"));
-    let Some(name) = names.flat_map(str::split_whitespace).find(|name| *name != "localhost") else {
-        return println!("no other name than localhost for 127.0.0.1 in /etc/hosts");
-    };
     let upstream = Upstream::start();
-    let url = format!("http://{name}:{}/bytes/3", upstream.addr.port());
-    let site = Site::new(&format!(
-        "apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {{name: a}}\nspec:\n  schedule: \"@yearly\"\n  \
-         http: {{url: \"{url}\", direct: true}}\n"
-    ));
+    // The node takes `127.1` for a name. `getaddrinfo` resolves it without DNS or a hosts file.
+    let url = format!("http://127.1:{}/bytes/3", upstream.addr.port());
+    let request = |name: &str, is_direct: bool| {
+        format!(
+            "---\napiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {{name: {name}}}\nspec:\n  \
+             schedule: \"@yearly\"\n  http: {{url: \"{url}\", direct: {is_direct}}}\n"
+        )
+    };
+    let site = Site::new(&(request("direct", true) + &request("routed", false)));
     let node = site.start(&[]);
-    job(&node, &["run", "a"]);
-    eventually("it ends", LIMIT, || runs(&node) == ["a Succeeded"]);
+
+    for name in ["direct", "routed"] {
+        job(&node, &["run", name]);
+    }
+    eventually("both end", LIMIT, || runs(&node) == ["direct Succeeded", "routed Failed"]);
     assert_eq!(upstream.requests(), 1);
 }
 
