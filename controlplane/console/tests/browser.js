@@ -99,6 +99,16 @@ async function showsAllViews() {
   await card("Graph").getByRole("link", { name: /^export-orders: (?!No run)/ }).waitFor();
 }
 
+/** A real stall depends on the machine's speed, so this one is added to the status. */
+async function showsStalls() {
+  const longest = { shard: 0, durationMs: 25, phase: "redis", culprit: "SORT" };
+  const json = { ...(await demo.call("status?problems=true")), stalls: { 2: [{ cause: "cpu", count: 3, longest }] } };
+  await page.route((url) => url.pathname === "/api/v1/status", (route) => route.fulfill({ json }));
+  await open("");
+  await seeRow("Stalls", /Node 2\s*cpu\s*3\s*25 ms\s*0\s*redis\s*SORT/);
+  await page.unrouteAll({ behavior: "wait" });
+}
+
 async function rendersUserDataAsText() {
   const matches = [{ headers: [{ name: "x-name", value: MARKUP }] }];
   await demo.apply(
@@ -224,7 +234,7 @@ async function reportsAnUnreachableNode() {
   await seeRow("Nodes", "Node 1");
 }
 
-const STEPS = [showsAllViews, signIn, rendersUserDataAsText, rollsBack, controlsJobs, rejectsOtherOrigins, followsAFailover, reportsAnUnreachableNode];
+const STEPS = [showsAllViews, showsStalls, signIn, rendersUserDataAsText, rollsBack, controlsJobs, rejectsOtherOrigins, followsAFailover, reportsAnUnreachableNode];
 try {
   for (const step of STEPS) {
     await step();
