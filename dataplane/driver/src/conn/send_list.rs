@@ -34,10 +34,11 @@ impl SendList {
         std::mem::take(&mut self.0)
     }
 
-    /// Keeps a connection from [`Self::begin_flush`] for the next flush. It must still be marked as
-    /// listed.
-    pub fn put_back(&mut self, key: ConnKey) {
-        self.0.push(key);
+    /// Ends a partial flush. `kept` is the rest of the vector from [`Self::begin_flush`], whose
+    /// connections must still be marked as listed.
+    pub fn put_back(&mut self, mut kept: Vec<ConnKey>) {
+        kept.append(&mut self.0);
+        self.0 = kept;
     }
 
     /// Gives back the emptied vector that [`Self::begin_flush`] returned, so that its allocation is

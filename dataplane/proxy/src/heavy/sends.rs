@@ -39,15 +39,16 @@ impl HttpProxy {
         let mut dirty = self.io.dirty.begin_flush(cx.driver);
         let mut has_queued_sends = false;
 
-        for key in dirty.drain(..) {
-            if self.has_light_output(key) {
-                self.send_output(cx, key);
-                has_queued_sends |= cx.driver.send_pending(key) > 0;
-            } else {
-                self.io.dirty.put_back(key);
+        dirty.retain(|&key| {
+            if !self.has_light_output(key) {
+                return true;
             }
-        }
-        self.io.dirty.end_flush(dirty);
+
+            self.send_output(cx, key);
+            has_queued_sends |= cx.driver.send_pending(key) > 0;
+            false
+        });
+        self.io.dirty.put_back(dirty);
 
         if has_queued_sends {
             // The next poll of a broken driver fails, too, and ends the shard.

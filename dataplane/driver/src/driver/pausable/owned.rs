@@ -115,7 +115,8 @@ impl OwnedBuffers {
     /// Drops the copies, and frees their memory if no burst has used it for [`BURST_MEMORY_TIME`].
     #[cold]
     fn expire_memory(&mut self, now: Nanos, wait: Wait) -> Wait {
-        if self.copies.len() > KEPT_CAPACITY {
+        // A shorter burst would not have doubled the capacity beyond the kept one.
+        if self.copies.len() > KEPT_CAPACITY / 2 {
             self.memory_deadline = now.after(BURST_MEMORY_TIME);
         }
         if now >= self.memory_deadline {
