@@ -79,6 +79,7 @@ fn a_quota_of_an_instance_survives_its_restart() {
 fn a_limit_of_a_route_and_of_sidecars_is_reset_with_a_warning() {
     let dir = Folder::new();
     let node = cluster(&dir, "home", &[]);
+    let _instance = instance(&node, "api", "");
     let documents = format!(
         "apiVersion: gateway.networking.k8s.io/v1\nkind: HTTPRoute\nmetadata: {{name: shop}}\n\
          spec: {{rules: [{{backendRefs: [{{url: 'http://127.0.0.1:9'}}]}}]}}\n---\n\
