@@ -2,7 +2,7 @@
 //! turn, and no turn does more of it than fits into 2 ms by estimate.
 
 use driver::sim::{Direction, Rng};
-use proxy::EndpointRegistry;
+use proxy::{EndpointRegistry, Purge};
 
 use super::quic::{QuicClient, quic_scene};
 use super::raw::{GET, RawPeer, WINDOW, headers};
@@ -201,6 +201,31 @@ fn downloads_are_sent_a_few_at_a_time() {
     let mut received = vec![Vec::new(); clients.len()];
     let work = Work { total: 64 * LEN, per_millisecond: 4_000_000 };
     run_beside(&mut scene, light, &work, |scene| receive_all(scene, &clients, &mut received));
+}
+
+#[test]
+fn a_purge_removes_a_few_responses_at_a_time() {
+    const RESPONSES: u64 = 1_000;
+
+    let mut scene = Scene::configured(&manifests("{type: Cache}"), WINDOW, 1);
+    let light = scene.connect();
+    let (clients, backends) = forward_requests(&mut scene, 1, "identity");
+
+    let response = noise_response(10);
+    scene.write(backends[0], &response);
+    for number in 1..RESPONSES {
+        scene.write(clients[0], format!("GET /{number} HTTP/1.1\r\nHost: a\r\n\r\n").as_bytes());
+        scene.read(backends[0]);
+        scene.write(backends[0], &response);
+        scene.read(clients[0]);
+    }
+
+    let entries = |scene: &Scene| scene.0.response_cache().usage().entries;
+    assert_eq!(entries(&scene), RESPONSES);
+
+    scene.0.start_purge(Purge::prefix("a/").unwrap());
+    let work = Work { total: RESPONSES, per_millisecond: 200 };
+    run_beside(&mut scene, light, &work, |scene| RESPONSES - entries(scene));
 }
 
 #[test]
