@@ -4,7 +4,7 @@ use driver::sim::{Net, Read};
 use shards::time::Nanos;
 
 use super::super::reader::{Framing, Kind, Message};
-use super::super::request_log::{End, Outcome, RequestLog, UP, brief, content};
+use super::super::request_log::{Attempt, End, Outcome, RequestLog, UP, brief, content};
 use super::super::server::tunnelled;
 use super::Client;
 
@@ -178,9 +178,7 @@ impl Client {
     fn may_be_cut(&self, log: &RequestLog, n: usize, now: Nanos, own: bool) -> Result<(), String> {
         let entry = &log.entries[n];
         let last = entry.attempts.last();
-        let server = last.is_some_and(|last| {
-            !last.sound || last.end == End::Reset || last.end == End::Closed && !last.said_all
-        });
+        let server = last.is_some_and(is_broken);
         let timed = log.may_have_timed_out(n, now);
         // An unfinished request body may cause the whole connection to be aborted.
         let unsent = entry.all_at.is_none() || entry.request.len > 0;
@@ -200,6 +198,12 @@ impl Client {
         // the whole response.
         let torn = state == Read::Reset
             && (request.old || request.bad || request.closes || request.len > 0);
+        // That reset also discards the unread responses that precede it in a pipeline.
+        let is_torn_later = state == Read::Reset
+            && self.waiting.iter().any(|later| {
+                let later = &log.entries[*later];
+                later.request.old && later.attempts.last().is_some_and(is_broken)
+            });
         // A timeout also discards a partial response.
         let timed = log.may_have_timed_out(n, now);
         self.reported
@@ -208,8 +212,14 @@ impl Client {
             || request.dead
             || ended
             || torn
+            || is_torn_later
             || self.finished.is_some() && unsent
             || self.waited(now, 5)
             || log.drains
     }
+}
+
+/// Whether the backend's response was invalid or incomplete.
+fn is_broken(attempt: &Attempt) -> bool {
+    !attempt.sound || attempt.end == End::Reset || attempt.end == End::Closed && !attempt.said_all
 }
