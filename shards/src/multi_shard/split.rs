@@ -407,10 +407,15 @@ impl<'a> Splitter<'a> {
     /// Plans a multi-key command that runs on one shard after its other keys have been temporarily
     /// moved there. Returns `None` if it names no keys, so that its handler reports the error.
     fn together(&self, spec: &'static CommandSpec, args: &Args<'_>) -> Option<OpCommand> {
-        let mut keys: Vec<&[u8]> = spec.keys.of(args).map(|n| args.at(n)).collect();
+        let mut keys: Vec<&[u8]> = pace::each(spec.keys.of(args)).map(|n| args.at(n)).collect();
         let home = self.home(keys.first()?);
+
         pace::sort_unstable_by(&mut keys, Ord::cmp);
-        keys.dedup();
+        keys.dedup_by(|key, previous| {
+            pace::item();
+            key == previous
+        });
+
         let remote_keys = keys.into_iter().filter(|key| self.home(key) != home);
         let remote_keys = remote_keys.map(|key| (self.home(key), key.into())).collect();
         let together = Gather::new(spec, args.to_owned(), (home, self.db), remote_keys);

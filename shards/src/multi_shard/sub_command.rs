@@ -271,6 +271,7 @@ impl SubCommand {
             }
             Work::Subscribe { listens, topic, names, subscriber } => {
                 shard.subscriptions.change(listens, topic, &names, subscriber);
+                pace::free(names);
                 SubReply::Flag(true)
             }
             Work::BeginDump(port, dialect) => begin_dump(shard, session, port, dialect, now),

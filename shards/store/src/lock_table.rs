@@ -73,11 +73,23 @@ impl LockRequest {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotSet(Arc<Vec<SlotId>>);
 
+/// Slots that are sorted without a yield point, which costs more than their comparison.
+const MAX_UNPACED_SLOTS: usize = 1_024;
+
+#[inline]
+fn sort_and_dedup(slots: &mut Vec<SlotId>) {
+    if slots.len() > MAX_UNPACED_SLOTS {
+        crate::pace::sort_unstable_by(slots, Ord::cmp);
+    } else {
+        slots.sort_unstable();
+    }
+    slots.dedup();
+}
+
 impl SlotSet {
     /// Creates a set from slots in any order. Returns `None` if there are none.
     pub fn new(mut slots: Vec<SlotId>) -> Option<Self> {
-        slots.sort_unstable();
-        slots.dedup();
+        sort_and_dedup(&mut slots);
         if slots.is_empty() { None } else { Some(Self(slots.into())) }
     }
 
@@ -93,8 +105,7 @@ impl SlotSet {
         let own = Arc::make_mut(&mut shared);
         own.clear();
         own.extend(slots);
-        own.sort_unstable();
-        own.dedup();
+        sort_and_dedup(own);
         (!own.is_empty()).then_some(Self(shared))
     }
 

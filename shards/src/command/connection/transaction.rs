@@ -128,7 +128,11 @@ pub(crate) fn watch(c: &mut Context<'_>) -> Done {
 pub(crate) fn note_watches(session: &mut Session, args: &Args<'_>) {
     let db = session.db;
     let mut known: BTreeSet<(DbId, Box<[u8]>)> = session.watched.take().into_iter().collect();
-    known.extend(args.from(1).map(|key| (db, Box::from(key))));
+    for key in args.from(1) {
+        pace::lookup();
+        known.insert((db, Box::from(key)));
+    }
+
     pace::each(known).for_each(|(db, key)| session.watched.push(db, key));
 }
 

@@ -223,6 +223,8 @@ impl Memory {
         while released < STEP_BYTES
             && let Some(object) = objects.last_mut()
         {
+            crate::pace::lookup();
+
             let before = object.bytes();
             let left = if object.free_step() { object.bytes() } else { 0 };
             released += before - left;
