@@ -126,6 +126,16 @@ def send(peer: socket.socket, message: bytes) -> int:
     return sent
 
 
+def readable(sockets: list[socket.socket]) -> list[socket.socket]:
+    """Waits for some of `sockets`. Unlike `select`, it accepts descriptors above 1,023."""
+    poll = select.poll()
+    for peer in sockets:
+        poll.register(peer, select.POLLIN)
+
+    descriptors = {descriptor for descriptor, _ in poll.poll(TIMEOUT_SECONDS * 1000)}
+    return [peer for peer in sockets if peer.fileno() in descriptors]
+
+
 class Probe:
     """One client connection for each shard, and the backend of their route."""
 
@@ -156,7 +166,7 @@ class Probe:
     def receive(self, client: socket.socket) -> tuple[socket.socket, bytes, int]:
         """The next message to the client or to the backend, with its socket and its arrival."""
         while True:
-            ready, _, _ = select.select([self.listener, client, *self.backends], [], [], TIMEOUT_SECONDS)
+            ready = readable([self.listener, client, *self.backends])
             if not ready:
                 raise NotMeasured("the probe has timed out")
             if ready[0] is self.listener:
@@ -206,6 +216,8 @@ class Probe:
         child, parent = multiprocessing.Pipe()
         process = multiprocessing.get_context("fork").Process(target=self.run, args=(parent,), daemon=True)
         process.start()
+        # Without this end of the pipe, a probe that has died gives an error instead of a hang.
+        parent.close()
         try:
             if error := child.recv():
                 raise error
@@ -214,6 +226,8 @@ class Probe:
             work()
             child.send(None)
             requests = child.recv()
+        except EOFError:
+            raise NotMeasured("the probe has died") from None
         finally:
             process.kill()
             process.join()
