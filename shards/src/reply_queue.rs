@@ -19,7 +19,7 @@ mod tests;
 
 use std::collections::VecDeque;
 
-use store::Blob;
+use store::{Blob, pace};
 
 use crate::reply::{Protocol, Reply};
 
@@ -296,7 +296,7 @@ impl EarlyReplies {
         self.live += len;
         // An empty reply gets offset 0, which stays in bounds after compaction.
         let at = if len > 0 { self.bytes.len() } else { 0 };
-        self.bytes.extend_from_slice(part.bytes);
+        pace::extend(&mut self.bytes, part.bytes);
         EarlyReply { at, len, blobs: part.blobs }
     }
 
@@ -330,6 +330,6 @@ impl EarlyReplies {
 /// `ready`.
 fn splice(ready: &mut Reply, bytes: &[u8], blobs: impl IntoIterator<Item = (usize, Blob)>) {
     let offset = ready.bytes.len();
-    ready.bytes.extend_from_slice(bytes);
+    pace::extend(&mut ready.bytes, bytes);
     ready.blobs.extend(blobs.into_iter().map(|(at, blob)| (at + offset, blob)));
 }

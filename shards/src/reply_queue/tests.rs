@@ -294,3 +294,34 @@ proptest! {
         prop_assert!(queue.waiting.is_none_or(|waiting| waiting.encoded.reply.blobs.is_empty()));
     }
 }
+
+#[test]
+fn long_replies_of_other_shards_are_copied_in_pieces() {
+    use base::quota::{Clock, Quota, with_pause, with_quota};
+    use base::time::Nanos;
+
+    const PIECES: usize = 32;
+    let long = vec![b'x'; PIECES * pace::PIECE_BYTES];
+    let mut queue = ReplyQueue::default();
+    let mut ready = Reply::default();
+    let first = queue.reserve();
+    let second = queue.reserve();
+
+    let mut count_pauses = |seq| {
+        let mut pauses = 0;
+        let mut pause = || {
+            pauses += 1;
+            Nanos(0)
+        };
+        let quota = Quota { time: Nanos(0), clock: Clock::Estimates };
+        let complete = || queue.complete(seq, long.as_slice().into(), &mut ready);
+
+        with_quota(quota, || with_pause(&mut pause, complete));
+        pauses
+    };
+
+    // The second reply is set aside, and then follows the first.
+    assert!(count_pauses(second) >= PIECES);
+    assert!(count_pauses(first) >= 2 * PIECES);
+    assert_eq!(ready.bytes.len(), 2 * long.len());
+}
