@@ -38,6 +38,7 @@ fn rejected_files_are_problems_until_they_are_corrected() {
     let (valid, certificate) =
         (manifests(&[([127, 0, 0, 1], 1).into()], "", ""), authority.issue("node", "localhost"));
     let options = configured(Options::default(), &dir.write("config.yaml", &valid));
+    let options = options.arg("--resp-tls=127.0.0.1:0").arg("--https=127.0.0.1:0");
     let node = Node::start_with(certificate.flags().into_iter().fold(options, Options::arg));
     let pem = std::fs::read(&certificate.certificate).expect("the certificate");
     std::fs::write(&certificate.certificate, "garbage").expect("a write");

@@ -57,7 +57,7 @@ fn a_rejected_certificate_file_fails_the_command() {
     let authority = Authority::new();
     let certificate = authority.issue("node", "localhost");
     let options = certificate.flags().into_iter().fold(Options::default(), Options::arg);
-    let node = Node::start_with(options);
+    let node = Node::start_with(options.arg("--resp-tls=127.0.0.1:0").arg("--https=127.0.0.1:0"));
     let pem = fs::read(&certificate.certificate).expect("the certificate");
 
     fs::write(&certificate.certificate, "garbage").expect("a write");
