@@ -612,7 +612,11 @@ fn direct_requests_bypass_the_routes() {
     for name in ["direct", "routed"] {
         job(&node, &["run", name]);
     }
-    eventually("both end", LIMIT, || runs(&node) == ["direct Succeeded", "routed Failed"]);
+    eventually("both end", LIMIT, || {
+        let mut runs = runs(&node);
+        runs.sort();
+        runs == ["direct Succeeded", "routed Failed"]
+    });
     assert_eq!(upstream.requests(), 1);
 }
 
