@@ -187,6 +187,7 @@ impl Tracking {
         pace::lookup();
 
         let Some(readers) = self.readers.get_mut(key) else {
+            // The insertion is a second lookup.
             pace::lookup();
             self.key_bytes += key.len();
             self.items += 1;

@@ -73,7 +73,8 @@ impl LockRequest {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotSet(Arc<Vec<SlotId>>);
 
-/// Slots that are sorted without a yield point, which costs more than their comparison.
+/// Maximum number of slots that are sorted without yield points. A yield point costs more than a
+/// comparison.
 const MAX_UNPACED_SLOTS: usize = 1_024;
 
 #[inline]

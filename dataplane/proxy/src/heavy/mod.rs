@@ -148,8 +148,8 @@ impl HttpProxy {
             }
         }
 
-        self.heavy.is_backlogged =
-            !self.heavy.receives.is_empty() || quota::is_used_up() && self.has_heavy_work();
+        let has_work_left = quota::is_used_up() && self.has_heavy_work();
+        self.heavy.is_backlogged = has_work_left || !self.heavy.receives.is_empty();
     }
 
     fn lane_len(&self, lane: Lane) -> usize {

@@ -321,7 +321,8 @@ impl RespServer {
         let Some(mut conn) = conn else {
             // The client has disconnected.
             cx.shard.forget_watches(client, &watch);
-            return store::pace::free(watch);
+            store::pace::free(watch);
+            return;
         };
         if conn.reply.bytes.capacity() == 0 {
             conn.reply.bytes = self.pool.take();

@@ -115,7 +115,7 @@ impl OwnedBuffers {
     /// Drops the copies, and frees their memory if no burst has used it for [`BURST_MEMORY_TIME`].
     #[cold]
     fn expire_memory(&mut self, now: Nanos, wait: Wait) -> Wait {
-        // A shorter burst would not have doubled the capacity beyond the kept one.
+        // Only copies that could have grown the vector beyond `KEPT_CAPACITY` count as a burst.
         if self.copies.len() > KEPT_CAPACITY / 2 {
             self.memory_deadline = now.after(BURST_MEMORY_TIME);
         }
