@@ -233,7 +233,6 @@ impl Session {
         debug_assert!(self.is_remote, "a local client acts for itself");
         (self.id, self.protocol, self.db, self.no_touch) = (client, protocol, db, no_touch);
         self.mode = ServerMode::Standalone;
-        self.watched = WatchedKeys::default();
     }
 
     /// Memory that the client holds beside its buffers, in bytes: its transaction, watched keys,

@@ -116,7 +116,11 @@ pub(crate) fn watch(c: &mut Context<'_>) -> Done {
         if !c.shard.store.pins.contains(key.at.slot) {
             c.shard.store.entry(db, key, c.now);
         }
-        if c.shard.store.watches.watch(c.session.id, db, key) {
+
+        // The client's own session lists the keys that it watches on other shards: see
+        // `note_watches`.
+        let is_new = c.shard.store.watches.watch(c.session.id, db, key);
+        if is_new && !c.session.is_remote {
             c.session.watched.push(db, key.bytes.into());
         }
     }
