@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use base::ids::ShardId;
+use base::quota;
 use base::time::Nanos;
 
 use super::HashedMap;
@@ -20,6 +21,10 @@ use super::shared::{ResponseCache, Tables, stripe_of};
 use super::url_map::UrlMap;
 use crate::error::ProxyError;
 use crate::exchange::ExchangeId;
+use crate::heavy::{Visit, cost};
+
+/// Number of received messages for which a shard keeps memory after a backlog.
+const KEPT_MESSAGES: usize = 1_024;
 
 /// A message between the response caches of two shards.
 #[derive(Debug)]
@@ -122,6 +127,8 @@ pub struct ShardCache {
     pub(super) is_evicting: bool,
     pub(super) local: UrlMap<LocalVariants>,
     inbox: VecDeque<Message>,
+    /// The messages of other shards, with their senders.
+    received: VecDeque<(ShardId, Message)>,
     outbox: VecDeque<(ShardId, Message)>,
     pub(super) resumed: VecDeque<(ExchangeId, Grant)>,
     pub(super) dropped_claims: DroppedClaims,
@@ -146,6 +153,7 @@ impl ShardCache {
             is_evicting: false,
             local,
             inbox,
+            received: VecDeque::new(),
             outbox,
             resumed,
             dropped_claims: DroppedClaims::default(),
@@ -192,10 +200,28 @@ impl ShardCache {
         self.outbox.pop_front().map(|(to, message)| (to, CacheMessage(message)))
     }
 
-    /// Handles a message from another shard.
+    /// Queues a message from another shard for the proxy's next turn.
     pub fn receive(&mut self, from: ShardId, CacheMessage(message): CacheMessage) {
-        self.handle(from, message);
-        self.handle_own_messages();
+        self.received.push_back((from, message));
+    }
+
+    /// Handles the messages of other shards until the quota is used up. During a purge, several
+    /// shards can remove responses faster than one frees its references to them.
+    pub(super) fn handle_received(&mut self) {
+        let mut visit = Visit::of_queue();
+        while let Some((from, message)) = self.received.pop_front() {
+            self.handle(from, message);
+            self.handle_own_messages();
+
+            quota::spend(cost::CACHE_MESSAGE_NS);
+            if visit.is_over() {
+                break;
+            }
+        }
+
+        if self.received.is_empty() {
+            self.received.shrink_to(KEPT_MESSAGES);
+        }
     }
 
     pub(super) fn handle_own_messages(&mut self) {
@@ -250,6 +276,7 @@ impl ShardCache {
     #[inline]
     pub(crate) fn is_busy(&self) -> bool {
         !self.resumed.is_empty()
+            || !self.received.is_empty()
             || !self.dropped_claims.is_empty()
             || !self.transfers.written.is_empty()
             || !self.transfers.readable.is_empty()
@@ -262,5 +289,35 @@ impl ShardCache {
     /// written into the cache) have caught up.
     pub(crate) fn next_poll(&self) -> Option<Nanos> {
         self.transfers.next_poll
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base::quota::{Clock, Quota};
+
+    use super::*;
+
+    #[test]
+    fn a_backlog_of_messages_is_handled_in_order_over_several_turns() {
+        const MESSAGES: u32 = 10_000;
+        const MAX_PER_TURN: usize = 1_000;
+
+        let mut cache = ShardCache::new(Arc::default(), ShardId(0), 2, 1);
+        for index in 0..MESSAGES {
+            let exchange = ExchangeId { index, generation: 0 };
+            cache.receive(ShardId(1), CacheMessage(Message::Resume(exchange, Grant::Retry)));
+        }
+
+        let turn_quota = Quota { time: Quota::DEFAULT_TIME, clock: Clock::Estimates };
+        let mut handled = Vec::new();
+        while cache.is_busy() {
+            quota::with_quota(turn_quota, || cache.handle_received());
+
+            assert!((1..=MAX_PER_TURN).contains(&cache.resumed.len()));
+            handled.extend(cache.resumed.drain(..).map(|(exchange, _)| exchange.index));
+        }
+
+        assert!(handled.into_iter().eq(0..MESSAGES));
     }
 }

@@ -51,8 +51,10 @@ impl ShardCache {
 }
 
 impl HttpProxy {
-    /// Evicts and purges, and continues the requests and responses that have waited for the cache.
+    /// Handles messages, evicts and purges, and continues the requests and responses that have
+    /// waited for the cache.
     pub(crate) fn advance_cache<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        self.cache.handle_received();
         self.cache.release_dropped_claims();
         self.cache.purge();
         self.cache.evict();

@@ -8,6 +8,8 @@ pub(crate) const REQUEST_NS: u64 = 2_000;
 pub(crate) const DIAL_NS: u64 = 25_000;
 /// The first flight of a TLS client, or of a QUIC server with an ECDSA key.
 pub(crate) const HANDSHAKE_NS: u64 = 150_000;
+/// A message between the response caches of two shards, which may free a response.
+pub(crate) const CACHE_MESSAGE_NS: u64 = 1_000;
 /// The least that one step of heavy work costs.
 pub(crate) const STEP_NS: u64 = 2_000;
 

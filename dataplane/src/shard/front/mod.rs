@@ -200,7 +200,8 @@ impl Front {
         }
     }
 
-    /// Handles the batches of other shards. Their senders' credit bounds them.
+    /// Handles the batches of other shards. Their senders' credit bounds the limit checks, and the
+    /// response cache only queues its messages here.
     #[inline(never)]
     fn receive<D: Driver>(&mut self, cx: &mut FrontContext<'_, D>) {
         cx.links.iter_mut().for_each(|links| links.collect());
