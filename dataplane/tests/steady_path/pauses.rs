@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::time::Duration;
 
 use driver::test_support::kernel_drivers;
 use driver::{DriverKind, RECEIVE_BUFFERS};
@@ -16,7 +15,6 @@ use shards::time::Nanos;
 use super::counting::alone;
 use super::proxy::{Server, draft, load, load_long, replies, start_backend};
 
-const READ_TIMEOUT: Duration = Duration::from_secs(300);
 /// The numbers of rounds of [`SCRIPT`] to try, as powers of two.
 const ROUND_EXPONENTS: std::ops::RangeInclusive<u32> = 3..=14;
 
@@ -66,10 +64,11 @@ fn start(driver: DriverKind) -> Server {
     Server::with_config(driver, config, |shard| shard.set_quota_time(Nanos(0)))
 }
 
+/// Connects without a read timeout. With one, a read would fail with EINTR when the kernel tears
+/// down the ring that `kernel_drivers` has opened on this thread.
 fn connect(address: SocketAddr) -> TcpStream {
     let client = TcpStream::connect(address).unwrap();
     client.set_nodelay(true).unwrap();
-    client.set_read_timeout(Some(READ_TIMEOUT)).unwrap();
     client
 }
 
