@@ -47,6 +47,8 @@ impl Peer for TcpStream {
                 Err(e) if e.kind() == std::io::ErrorKind::ConnectionReset => {
                     return show(&seen) + " reset";
                 }
+                // io_uring interrupts a read that has a timeout, to run work on this thread.
+                Err(e) if e.kind() == std::io::ErrorKind::Interrupted => {}
                 Err(e) => panic!("{e}"),
             }
         }
