@@ -81,6 +81,9 @@ impl Size {
 
 impl Case {
     pub(super) fn run(&self, shards: u16, size: Size) -> Result<Interval, SimulationError> {
+        // The yield points in Lua's core would move the pauses, and so the batches, between runs.
+        shards::script::disable_core_yields();
+
         let has_journal = self.variant == Variant::Journaled;
         let setup = NodeSetup { has_journal, ..self.workload().node(shards) };
         let mut simulation = Simulation::start(&setup, &self.load(size.keys))?;
