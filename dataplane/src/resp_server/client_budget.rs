@@ -477,6 +477,13 @@ impl OtherShards {
     }
 }
 
+/// The node's current budget in bytes; 0 is no limit.
+#[inline(always)]
+fn client_limit<D: Driver>(cx: &Context<'_, D>) -> usize {
+    let configured = cx.shard.settings.client_memory_limit();
+    cx.node[0].memory_pressure.client_limit(configured) as usize
+}
+
 /// The size of the shard's large values that no key holds.
 fn unstored_bytes<D: Driver>(cx: &Context<'_, D>) -> usize {
     cx.shard.store.memory_used().saturating_sub(cx.shard.store.memory_of_keys())
@@ -488,11 +495,20 @@ impl RespServer {
         &mut self.client_budget
     }
 
+    /// Starts to count if new settings have introduced a budget. At the end of the turn, its
+    /// commands could already have built many times the budget.
+    #[cold]
+    pub(crate) fn start_client_budget<D: Driver>(&mut self, cx: &Context<'_, D>) {
+        let limit = client_limit(cx);
+        if limit > 0 && !self.client_budget.is_enabled() {
+            self.change_client_budget(cx, limit);
+        }
+    }
+
     /// Holds producers and closes the largest clients while the node is above `maxmemory-clients`.
     #[inline(always)]
     pub(super) fn enforce_client_budget<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        let configured = cx.shard.settings.client_memory_limit();
-        let limit = cx.node[0].memory_pressure.client_limit(configured) as usize;
+        let limit = client_limit(cx);
         if limit != 0 || self.client_budget.limit != 0 || self.budget_hold.is_active() {
             self.enforce_client_limit(cx, limit);
         }

@@ -127,6 +127,11 @@ impl Protocols {
         }
     }
 
+    /// Applies new settings, before the next command runs.
+    pub(super) fn follow_settings<D: Driver>(&mut self, cx: &Context<'_, D>) {
+        self.resp.start_client_budget(cx);
+    }
+
     /// Dispatches an event to the connection's protocol. The most common kinds skip the general
     /// dispatch, and the call of the destructor if they own nothing.
     #[inline(always)]

@@ -149,6 +149,7 @@ impl<D: Driver> EventLoop<D> {
         if std::mem::take(&mut cx.settings.has_changed) {
             front.borrow().acceptor.follow_addresses(&mut cx);
             front.follow_settings(&cx.shard.settings);
+            protocols.follow_settings(&cx);
         }
         protocols.report_rebalance(&mut cx);
         cx.flush_mesh();
@@ -187,6 +188,9 @@ impl<D: Driver> EventLoop<D> {
         let mut events = std::mem::take(&mut self.events);
         let (mut cx, protocols, _) = self.split();
         cx.refresh_settings();
+        if cx.settings.has_changed {
+            protocols.follow_settings(&cx);
+        }
 
         for event in events.drain(..) {
             protocols.event(&mut cx, event)?;

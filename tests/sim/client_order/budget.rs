@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 
+use shards::settings::{ClientMemory, Settings};
 use shards::time::Nanos;
 
 use super::scene::{Peer, Placement, SHARDS, Scene, with_each_placement, with_placement};
@@ -206,5 +207,23 @@ fn woken_readers_share_their_reply() {
         let replies: Vec<_> = readers.iter().map(|reader| scene.receive(reader, 1)).collect();
         assert!(replies.iter().all(|reply| *reply == replies[0]), "{}", scene.label);
         assert_eq!(replies[0][0].matches("text").count(), 100);
+    });
+}
+
+#[test]
+fn a_new_budget_holds_the_commands_of_the_turn_that_adopts_it() {
+    with_placement(Placement::OneShard, 0..2, |scene| {
+        let [reader, ..] = scene.connect_to_each_shard();
+        scene.pipeline(&reader, &vec![format!("RPUSH list {}", "v".repeat(1_000)); 100]);
+
+        let maxmemory_clients = ClientMemory::Bytes(BUDGET_BYTES as u64);
+        scene.world.node.change_settings(|old| Settings { maxmemory_clients, ..old });
+        scene.send(&reader, &["LRANGE list 0 -1"; 50]);
+        scene.world.node.net.borrow_mut().rates.window = 16 << 10;
+
+        let pending = |world: &crate::world::World<'_>| world.node.outstanding()[0].pending_output;
+        scene.world.run(|world| pending(world) > 0, false).unwrap();
+
+        assert!(pending(&scene.world) < 2 * BUDGET_BYTES, "{}", pending(&scene.world));
     });
 }
