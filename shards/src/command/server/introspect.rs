@@ -47,6 +47,10 @@ pub(crate) fn info(c: &mut Context<'_>) -> Done {
 
 /// Encodes one entry of COMMAND INFO (<https://valkey.io/commands/command/>).
 fn describe(reply: &mut Reply, spec: &'static CommandSpec) {
+    const ENTRY_NS: u64 = 1_500;
+
+    base::spend(ENTRY_NS);
+
     let names = |reply: &mut Reply, names: &[&str]| {
         reply.set(names.len());
         names.iter().for_each(|name| reply.simple(name));
