@@ -1,6 +1,7 @@
 //! Request scripts as guards: what they deny beyond their own runs, and what still passes.
 
 use std::net::SocketAddr;
+use std::process::Command;
 
 use support::fastcgi_server::FastCgiServer;
 use support::http_client::{HttpClient, Response};
@@ -25,6 +26,10 @@ spec:
   - matches: [{path: {value: /count}}]
     filters:
     - {type: Lua, lua: {timeout: 1m, user: default, request: "local n = redis.pcall('INCR', req.get('path'))"}}
+    backendRefs: [{url: 'BACKEND'}]
+  - matches: [{path: {value: /hits}}]
+    filters:
+    - {type: Lua, lua: {timeout: 1m, user: default, request: "redis.call('INCR', req.get('path'))"}}
     backendRefs: [{url: 'BACKEND'}]
   - matches: [{path: {value: /user}}]
     filters:
@@ -216,6 +221,59 @@ fn a_second_run_that_needs_another_write_is_a_denial() {
 
     let mut redis = site.node.client();
     assert_eq!(redis.call("EXISTS /count/a"), redis.call("EXISTS missing"));
+}
+
+#[test]
+fn a_script_that_only_counts_lets_rewritten_requests_pass() {
+    let site = Site::start(ROUTE);
+
+    assert_eq!(site.get("/strip/hits/a", "").status, 200);
+    assert_eq!(site.get("/strip/count/a", "").status, 403);
+
+    let mut redis = site.node.client();
+    assert_eq!(redis.call("EXISTS /hits/a /count/a"), redis.call("EXISTS missing"));
+}
+
+#[test]
+fn validate_names_the_rewrites_that_a_script_may_be_unable_to_judge() {
+    let lookup =
+        "{type: Lua, lua: {user: default, request: \"local open = redis.call('GET', 'open')\"}}";
+    let by_path = lookup.replace("'open'", "req.get('path')");
+    let plain = "{type: Lua, lua: {request: 'req.respond(401)'}}";
+    let exempt =
+        format!("{lookup}, {{type: RequestOptions, requestOptions: {{clientPathOnly: true}}}}");
+    let strip =
+        "{type: URLRewrite, urlRewrite: {path: {type: ReplacePrefixMatch, replacePrefixMatch: /}}}";
+    let fixed =
+        "{type: URLRewrite, urlRewrite: {path: {type: ReplaceFullPath, replaceFullPath: /}}}";
+
+    for (rewriting, path, guarding, is_named) in [
+        (strip, "/", lookup, true),
+        (strip, "/admin", lookup, true),
+        (&format!("{by_path}, {strip}"), "/", &by_path, true),
+        (&format!("{lookup}, {strip}"), "/", lookup, false),
+        (strip, "/", plain, false),
+        (strip, "/", &exempt, false),
+        (fixed, "/", lookup, false),
+    ] {
+        let rule = |path: &str, filters: &str| {
+            let backends = "backendRefs: [{url: 'http://127.0.0.1:1'}]";
+            format!("{{matches: [{{path: {{value: {path}}}}}], filters: [{filters}], {backends}}}")
+        };
+        let (head, _) = ROUTE.split_once("  rules:").unwrap();
+        let route =
+            format!("{head}  rules: [{}, {}]", rule("/api", rewriting), rule(path, guarding));
+
+        let dir = Folder::new();
+        let mut validate = Command::new(support::node::binary());
+        let output =
+            validate.arg("validate").arg(dir.write("route.yaml", &route)).output().unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+
+        assert!(output.status.success(), "{text}");
+        let warning = format!("leads to {path}, where HTTPRoute default/site has a Lua filter");
+        assert_eq!(text.contains(&warning), is_named, "{route}\n{text}");
+    }
 }
 
 #[test]

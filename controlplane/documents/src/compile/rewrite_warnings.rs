@@ -1,4 +1,4 @@
-//! Finds rewrites whose result a policy judges, and may therefore deny more than the author expects.
+//! Finds rewrites whose result a policy or a script judges, and may therefore deny more than the author expects.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -18,6 +18,7 @@ pub(crate) struct Bypass {
     rule: String,
     /// The type of the filter.
     filter: &'static str,
+    /// The name of the policy, or of the script's route.
     policy: String,
     check: Check,
 }
@@ -30,6 +31,8 @@ enum Check {
     Auth(String),
     /// The service of an AuthPolicy is asked about each rewritten path.
     Forward,
+    /// This path belongs to a rule whose script may need the cache to judge it.
+    Script(String),
 }
 
 /// A filter that changes the path.
@@ -63,8 +66,10 @@ pub(super) fn bypasses(config: &CompiledConfig) -> Vec<Bypass> {
         filters.all().filter_map(|filter| PathRewrite::of(*rule, filter))
     });
     let rewrites: Vec<_> = rewrites.collect();
-    if rewrites.is_empty() || filters.values().all(|it| it.access.is_empty() && it.auth.is_empty())
-    {
+    let judges_paths = |it: &Filters| {
+        !it.access.is_empty() || !it.auth.is_empty() || scripts_with_cache(it).next().is_some()
+    };
+    if rewrites.is_empty() || !filters.values().any(judges_paths) {
         return Vec::new();
     }
     let (rows_by_host, rows_by_rule) = Default::default();
@@ -79,6 +84,7 @@ pub(super) fn bypasses(config: &CompiledConfig) -> Vec<Bypass> {
         let (route, rule, filter) = (view.route(), view.name(), rewrite.filter);
         let access = rules.entered_path(rewrite, &protected).or_else(|| rules.denied_path(rewrite));
         let checks = access.into_iter().chain(rules.forward_policy(rewrite.rule));
+        let checks = checks.chain(rules.script_path(rewrite));
         checks.map(move |(policy, check)| Bypass {
             route: route.into(),
             rule: rule.into(),
@@ -232,6 +238,52 @@ impl<'c> Rules<'c> {
             policies.find(|it| it.forward.as_ref().is_some_and(|it| !it.is_client_path_only));
         Some((&found?.policy, Check::Forward))
     }
+
+    /// Finds a path into which the rewrite leads, and whose script may be unable to judge it.
+    fn script_path(&self, rewrite: &PathRewrite) -> Option<(&'c str, Check)> {
+        // Scripts are not asked about a fixed path.
+        if matches!(rewrite.change, PathChange::Full(_)) {
+            return None;
+        }
+
+        let own = self.rows(rewrite.rule).first()?;
+        let neighbours = self.rows_by_host.get(&own.host)?;
+        let result = rewrite.result(own.path);
+
+        let owner = neighbours.iter().find(|row| fits(row, &result)).map(|row| (row, &*result));
+        let entered = neighbours.iter().filter(|row| rewrite.reaches(row.path));
+        let mut targets = owner.into_iter().chain(entered.map(|row| (row, row.path)));
+
+        let (row, path) = targets.find(|(row, _)| self.may_lack_reply(rewrite.rule, row.rule))?;
+        Some((self.config.rule(row.rule).route(), Check::Script(path.into())))
+    }
+
+    /// Whether a script of `owner` may need a reply that no script of `rule` has got.
+    fn may_lack_reply(&self, rule: RuleId, owner: RuleId) -> bool {
+        let (Some(own), Some(others)) = (self.filters.get(&rule), self.filters.get(&owner)) else {
+            return false;
+        };
+        let is_exempt = others
+            .all()
+            .any(|it| matches!(it, Filter::RequestOptions(it) if it.is_client_path_only));
+        let runs_differently = |script: &str| {
+            let may_read_path = script.contains("path") || script.contains("request.uri");
+            may_read_path || scripts_with_cache(own).all(|it| it != script)
+        };
+
+        rule != owner
+            && !is_exempt
+            && scripts_with_cache(others).any(runs_differently)
+            && self.share_backend(rule, owner)
+    }
+}
+
+/// The request scripts of a rule that can call commands.
+fn scripts_with_cache(filters: &Filters) -> impl Iterator<Item = &str> {
+    filters.all().filter_map(|filter| match filter {
+        Filter::Lua(lua) if lua.user.is_some() => lua.request.as_deref(),
+        _ => None,
+    })
 }
 
 /// Whether a match may accept `path`.
@@ -273,8 +325,11 @@ impl Bypass {
             let (namespace, name) = name.split_once('/')?;
             known.place(kind, &Id { namespace: namespace.into(), name: name.into() })
         };
-        let kind =
-            if matches!(self.check, Check::Access(_)) { "AccessPolicy" } else { "AuthPolicy" };
+        let kind = match self.check {
+            Check::Access(_) => "AccessPolicy",
+            Check::Auth(_) | Check::Forward => "AuthPolicy",
+            Check::Script(_) => "HTTPRoute",
+        };
         let location = place("HTTPRoute", &self.route).or_else(|| place(kind, &self.policy))?;
         Some(Diagnostic::new(location, self.to_string()))
     }
@@ -300,6 +355,12 @@ impl fmt::Display for Bypass {
                 f,
                 "changes the path, so the service of AuthPolicy {policy} must also allow the new \
                  one, unless the policy has forward.clientPathOnly: true"
+            ),
+            Check::Script(path) => write!(
+                f,
+                "leads to {path}, where HTTPRoute {policy} has a Lua filter, so the rewritten \
+                 requests get 403 if its script needs the cache to decide about the new path, unless \
+                 its rule has requestOptions.clientPathOnly: true"
             ),
         }
     }

@@ -1,6 +1,7 @@
 //! Warnings that concern two documents. `apply` shows them only if it changes one of the two.
 
 use routing::config::CompiledConfig;
+use routing::config::filters::{Filter, Filters};
 
 use super::mesh_warnings::{Ineffective, ineffective};
 use super::overlaps::{Overlap, overlaps};
@@ -33,13 +34,21 @@ pub(crate) fn conflicts(model: &Model, config: &CompiledConfig) -> Vec<Conflict>
     });
     let mesh = ineffective(model).into_iter().map(Conflict::Ineffective);
     let has_policies = !(model.access.is_empty() && model.auth.is_empty());
-    let rewrites = if has_policies { bypasses(config) } else { Vec::new() };
+    let rewrites = if has_policies || has_scripts(model) { bypasses(config) } else { Vec::new() };
     let overlaps = overlaps(config).into_iter().map(Conflict::Overlap);
     overlaps
         .chain(unprotected)
         .chain(mesh)
         .chain(rewrites.into_iter().map(Conflict::Bypass))
         .collect()
+}
+
+fn has_scripts(model: &Model) -> bool {
+    let rules = model.routes.iter().flat_map(|route| &route.rules);
+    let inline = rules.filter_map(|rule| rule.filters.as_ref()).flat_map(Filters::all);
+    let shared = model.filters.iter().map(|document| &document.filter);
+
+    inline.chain(shared).any(|filter| matches!(filter, Filter::Lua(_)))
 }
 
 impl Conflict {

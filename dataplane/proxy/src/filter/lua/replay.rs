@@ -28,7 +28,7 @@ pub(super) struct CallLog {
 /// How closely the command of a trial run must match the recorded one to get its reply.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum CommandMatch {
-    /// All arguments are equal.
+    /// All arguments are equal. A blind write that differs is left out, since it cannot hide a denial.
     Exact,
     /// The arguments may differ, as those of a counter for each path do.
     Name,
@@ -144,7 +144,9 @@ impl Replay {
 
         match (self.matching, kind) {
             (CommandMatch::Harmless, CommandKind::Lookup) if is_only_kind => Replayed::Execute,
-            (CommandMatch::Harmless, CommandKind::BlindWrite) if is_only_kind => {
+            (CommandMatch::Exact | CommandMatch::Harmless, CommandKind::BlindWrite)
+                if is_only_kind =>
+            {
                 Replayed::Reply(b"")
             }
             _ => Replayed::Missing,
