@@ -22,6 +22,7 @@ pub(crate) mod released_catalog;
 mod released_jobs;
 mod released_moves;
 mod released_recovery;
+mod released_restore;
 mod released_switching;
 mod released_tasks;
 mod reload_command;
