@@ -38,9 +38,23 @@ pub(super) struct History {
     nodes: Mutex<Vec<Option<ControlApi>>>,
 }
 
+/// Ends the writers and watchers when it is dropped, since a failed test would wait for them forever.
+pub(super) struct StopOnDrop<'a>(&'a History);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.is_written.store(true, Ordering::Relaxed);
+        self.0.last_revision.get_or_init(|| 0);
+    }
+}
+
 impl History {
     pub(super) fn of(nodes: Vec<Option<ControlApi>>) -> Self {
         Self { nodes: Mutex::new(nodes), ..Self::default() }
+    }
+
+    pub(super) fn stop_on_drop(&self) -> StopOnDrop<'_> {
+        StopOnDrop(self)
     }
 
     pub(super) fn node(&self, n: usize) -> Option<ControlApi> {

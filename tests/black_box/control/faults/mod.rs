@@ -17,7 +17,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use self::history::{History, Seen, service};
-use support::commands::must;
+use support::commands::run_with;
 use support::control_api::ControlApi;
 use support::http_node::Folder;
 use support::light_worker::LightWorker;
@@ -162,7 +162,13 @@ impl Cluster {
     }
 
     fn token(&self) -> String {
-        let line = self.on(0, |node| must(node.admin, &["cluster", "token"]));
+        let mut line = String::new();
+        eventually("a leader makes a token", SOON, || {
+            let output = self.on(0, |node| run_with(node.admin, &["cluster", "token"], ""));
+            line = output.out;
+            output.good
+        });
+
         let join = line.trim_end().strip_prefix("corelane serve --join ");
         join.expect("a line to paste").to_owned()
     }
@@ -319,7 +325,12 @@ impl Cluster {
         });
         history.more_writes(3);
         let node = member["name"].as_str().expect("a number").to_owned();
-        self.on(0, |first| must(first.admin, &["cluster", "remove", &node]));
+        // An election can refuse the command, or hide that it has taken effect.
+        eventually("it is removed", SOON, || {
+            let output =
+                self.on(0, |first| run_with(first.admin, &["cluster", "remove", &node], ""));
+            output.good || output.err.contains("there is no node")
+        });
         eventually("it is none any more", SOON, || self.described(LATER).is_none());
         self.nodes[LATER] = None;
     }
@@ -347,6 +358,7 @@ fn play(faults: impl IntoIterator<Item = Fault>) {
     let nodes = (0..NODES).map(|n| Some(cluster.api(n))).collect();
     let history = &History::of(nodes);
     std::thread::scope(|scope| {
+        let _stop = history.stop_on_drop();
         let mut writers = Vec::new();
         let mut watchers = Vec::new();
         for n in 0..NODES {
