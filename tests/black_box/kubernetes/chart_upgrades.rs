@@ -41,7 +41,7 @@ fn changed(pointer: &str, old: &Value) -> Value {
         ("interval", _) => json!("1m"),
         ("only", _) => json!(["shop/gateway"]),
         ("extraClasses", _) => json!(["nginx"]),
-        ("extraArgs", _) => json!(["--log-format=json"]),
+        ("extraArgs" | "proxyExtraArgs", _) => json!(["--log-format=json"]),
         ("listen", _) => json!("[::]:8081"),
         ("listenHost", _) => json!("[::]"),
         ("ports", _) => {
