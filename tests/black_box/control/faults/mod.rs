@@ -298,16 +298,24 @@ impl Cluster {
         eventually("the clocks agree", SOON, || offset(other).is_none());
     }
 
-    /// Fills a node's disk. The node must log the storage error, and writes must continue.
+    /// Fills a node's disk. The node must log the storage error, and writes must continue. With space
+    /// again, the node must catch up.
     fn fill_disk(&self, history: &History) {
-        let disk_full_count = |cluster: &Self| {
-            cluster.node(SMALL).output().matches("cannot be stored: No space left").count()
-        };
+        // Either the configuration file or a Raft log fails first.
+        let disk_full_count =
+            |cluster: &Self| cluster.node(SMALL).output().matches("No space left").count();
         let before = disk_full_count(self);
         self.disk.fill();
         eventually("the disk is full", SOON, || disk_full_count(self) > before);
         history.more_writes(5);
         self.disk.free();
+
+        let serves = || self.described(SMALL)?["serves"].as_u64();
+        let mut freed_at = None;
+        eventually("it serves a newer revision", SOON, || {
+            freed_at = freed_at.or_else(serves);
+            freed_at.is_some() && serves() > freed_at
+        });
     }
 
     /// Adds a node and removes it again.
