@@ -27,6 +27,7 @@ mod overlaps;
 mod resolved;
 mod rewrite_warnings;
 mod routes;
+mod script_index;
 mod traffic;
 mod url_backends;
 mod warnings;

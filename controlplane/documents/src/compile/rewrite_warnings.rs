@@ -1,5 +1,6 @@
 //! Finds rewrites whose result a policy or a script judges, and may therefore deny more than the author expects.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 
@@ -8,10 +9,11 @@ use routing::config::filters::{Filter, Filters, PathChange, Rewrite};
 use routing::config::template::Part;
 use routing::config::{CompiledConfig, RouteRow, RuleId};
 
+use super::script_index::ScriptIndex;
 use crate::resources::model::Id;
 use crate::resources::{Diagnostic, DocumentIndex};
 
-/// A rule whose rewritten requests a policy judges by their new path.
+/// A rule whose rewritten requests a policy or a script judges by their new path.
 #[derive(Clone, Debug)]
 pub(crate) struct Bypass {
     route: String,
@@ -53,7 +55,7 @@ struct Rules<'c> {
     rows_by_rule: BTreeMap<RuleId, Vec<RouteRow<'c>>>,
 }
 
-/// A message for each rule whose rewritten requests a policy judges by their new path.
+/// A message for each rule whose rewritten requests a policy or a script judges by their new path.
 pub fn rewrite_warnings(config: &CompiledConfig) -> Vec<String> {
     bypasses(config).iter().map(ToString::to_string).collect()
 }
@@ -66,12 +68,16 @@ pub(super) fn bypasses(config: &CompiledConfig) -> Vec<Bypass> {
         filters.all().filter_map(|filter| PathRewrite::of(*rule, filter))
     });
     let rewrites: Vec<_> = rewrites.collect();
-    let judges_paths = |it: &Filters| {
-        !it.access.is_empty() || !it.auth.is_empty() || scripts_with_cache(it).next().is_some()
-    };
-    if rewrites.is_empty() || !filters.values().any(judges_paths) {
+    if rewrites.is_empty() {
         return Vec::new();
     }
+
+    let has_policies = filters.values().any(|it| !it.access.is_empty() || !it.auth.is_empty());
+    let scripts = ScriptIndex::new(config, &filters);
+    if !has_policies && scripts.is_empty() {
+        return Vec::new();
+    }
+
     let (rows_by_host, rows_by_rule) = Default::default();
     let mut rules = Rules { config, filters: &filters, rows_by_host, rows_by_rule };
     for row in config.route_rows() {
@@ -82,9 +88,11 @@ pub(super) fn bypasses(config: &CompiledConfig) -> Vec<Bypass> {
     let warn = |rewrite: &PathRewrite| {
         let view = config.rule(rewrite.rule);
         let (route, rule, filter) = (view.route(), view.name(), rewrite.filter);
-        let access = rules.entered_path(rewrite, &protected).or_else(|| rules.denied_path(rewrite));
+        // That search visits each rule of the host.
+        let denied_path = || has_policies.then(|| rules.denied_path(rewrite))?;
+        let access = rules.entered_path(rewrite, &protected).or_else(denied_path);
         let checks = access.into_iter().chain(rules.forward_policy(rewrite.rule));
-        let checks = checks.chain(rules.script_path(rewrite));
+        let checks = checks.chain(rules.script_path(rewrite, &scripts));
         checks.map(move |(policy, check)| Bypass {
             route: route.into(),
             rule: rule.into(),
@@ -240,7 +248,11 @@ impl<'c> Rules<'c> {
     }
 
     /// Finds a path into which the rewrite leads, and whose script may be unable to judge it.
-    fn script_path(&self, rewrite: &PathRewrite) -> Option<(&'c str, Check)> {
+    fn script_path(
+        &self,
+        rewrite: &PathRewrite,
+        scripts: &ScriptIndex<'c>,
+    ) -> Option<(&'c str, Check)> {
         // Scripts are not asked about a fixed path.
         if matches!(rewrite.change, PathChange::Full(_)) {
             return None;
@@ -249,41 +261,19 @@ impl<'c> Rules<'c> {
         let own = self.rows(rewrite.rule).first()?;
         let neighbours = self.rows_by_host.get(&own.host)?;
         let result = rewrite.result(own.path);
+        let owner = LazyCell::new(|| neighbours.iter().find(|row| fits(row, &result)));
 
-        let owner = neighbours.iter().find(|row| fits(row, &result)).map(|row| (row, &*result));
-        let entered = neighbours.iter().filter(|row| rewrite.reaches(row.path));
-        let mut targets = owner.into_iter().chain(entered.map(|row| (row, row.path)));
-
-        let (row, path) = targets.find(|(row, _)| self.may_lack_reply(rewrite.rule, row.rule))?;
-        Some((self.config.rule(row.rule).route(), Check::Script(path.into())))
+        scripts.needing_replies(own).find_map(|row| {
+            let path = if rewrite.reaches(row.path) {
+                row.path
+            } else if fits(row, &result) && *owner == Some(row) {
+                &result
+            } else {
+                return None;
+            };
+            Some((self.config.rule(row.rule).route(), Check::Script(path.into())))
+        })
     }
-
-    /// Whether a script of `owner` may need a reply that no script of `rule` has got.
-    fn may_lack_reply(&self, rule: RuleId, owner: RuleId) -> bool {
-        let (Some(own), Some(others)) = (self.filters.get(&rule), self.filters.get(&owner)) else {
-            return false;
-        };
-        let is_exempt = others
-            .all()
-            .any(|it| matches!(it, Filter::RequestOptions(it) if it.is_client_path_only));
-        let runs_differently = |script: &str| {
-            let may_read_path = script.contains("path") || script.contains("request.uri");
-            may_read_path || scripts_with_cache(own).all(|it| it != script)
-        };
-
-        rule != owner
-            && !is_exempt
-            && scripts_with_cache(others).any(runs_differently)
-            && self.share_backend(rule, owner)
-    }
-}
-
-/// The request scripts of a rule that can call commands.
-fn scripts_with_cache(filters: &Filters) -> impl Iterator<Item = &str> {
-    filters.all().filter_map(|filter| match filter {
-        Filter::Lua(lua) if lua.user.is_some() => lua.request.as_deref(),
-        _ => None,
-    })
 }
 
 /// Whether a match may accept `path`.
@@ -360,7 +350,7 @@ impl fmt::Display for Bypass {
                 f,
                 "leads to {path}, where HTTPRoute {policy} has a Lua filter, so the rewritten \
                  requests get 403 if its script needs the cache to decide about the new path, unless \
-                 its rule has requestOptions.clientPathOnly: true"
+                 the script's rule has requestOptions.clientPathOnly: true"
             ),
         }
     }

@@ -43,6 +43,7 @@ pub(crate) fn conflicts(model: &Model, config: &CompiledConfig) -> Vec<Conflict>
         .collect()
 }
 
+/// Whether any rule may have a script. This is cheaper than decoding the filters of all rules.
 fn has_scripts(model: &Model) -> bool {
     let rules = model.routes.iter().flat_map(|route| &route.rules);
     let inline = rules.filter_map(|rule| rule.filters.as_ref()).flat_map(Filters::all);
