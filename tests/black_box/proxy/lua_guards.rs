@@ -90,6 +90,46 @@ spec:
     backendRefs: [{url: 'BACKEND'}]
 "#;
 
+/// Scripts that decide by the effect of a write whose reply they ignore.
+const WRITES: &str = r#"
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+metadata: {name: writes}
+spec:
+  rules:
+  - matches: [{path: {value: /once}}]
+    filters:
+    - type: Lua
+      lua:
+        timeout: 1m
+        user: default
+        request: |
+          local is_valid = pcall(function() redis.call('RENAME', 'token', 'used') end)
+          if not is_valid then req.respond(401) end
+    backendRefs: [{url: 'BACKEND'}]
+  - matches: [{path: {value: /strip}}]
+    filters: [{type: URLRewrite, urlRewrite: {path: {type: ReplacePrefixMatch, replacePrefixMatch: /}}}]
+    backendRefs: [{url: 'BACKEND'}]
+  - matches: [{path: {value: /paid}}]
+    filters:
+    - &budget
+      type: Lua
+      lua:
+        timeout: 1m
+        user: default
+        request: |
+          local path = req.get('path')
+          redis.call('INCR', path)
+          redis.call('INCRBY', 'spent', path:find('^/paid/export') and 1000 or 1)
+          if tonumber(redis.call('GET', 'spent')) > 100 then req.respond(429) end
+    backendRefs: [{url: 'BACKEND'}]
+  - matches: [{path: {value: /billed}}]
+    filters:
+    - *budget
+    - {type: URLRewrite, urlRewrite: {path: {type: ReplacePrefixMatch, replacePrefixMatch: /paid}}}
+    backendRefs: [{url: 'BACKEND'}]
+"#;
+
 /// A PHP site whose script counts the requests for each path.
 const PHP: &str = r#"
 apiVersion: gateway.networking.k8s.io/v1
@@ -232,6 +272,23 @@ fn a_script_that_only_counts_lets_rewritten_requests_pass() {
 
     let mut redis = site.node.client();
     assert_eq!(redis.call("EXISTS /hits/a /count/a"), redis.call("EXISTS missing"));
+}
+
+#[test]
+fn a_skipped_write_hides_no_denial() {
+    let site = Site::start(WRITES);
+
+    for (target, status) in [
+        ("/once", 401),
+        ("/strip/once", 403),
+        ("/billed/list", 200),
+        ("/paid//list", 200),
+        ("/billed/export", 403),
+        ("/paid//export", 403),
+        ("/paid/export", 429),
+    ] {
+        assert_eq!(site.get(target, "").status, status, "{target}");
+    }
 }
 
 #[test]

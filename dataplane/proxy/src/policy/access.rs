@@ -57,7 +57,11 @@ struct Enforcer<'a> {
 impl<'c, 'a> AccessCheck<'c, 'a> {
     #[inline]
     pub(crate) fn new(cx: &'c mut PhaseContext<'a>, filters: &'c mut FilterRuntime) -> Self {
-        Self { cx, scripts: filters.services.scripts.as_deref_mut(), matching: CommandMatch::Exact }
+        Self {
+            cx,
+            scripts: filters.services.scripts.as_deref_mut(),
+            matching: CommandMatch::Strict,
+        }
     }
 
     /// Rejects a request if a policy denies the path in the client's view.

@@ -11,7 +11,7 @@ use crate::command::{Args, CommandSpec, Flags, Group, ProxyRoute, lookup, resolv
 pub enum CommandKind {
     /// The command changes nothing.
     Lookup,
-    /// The command may write, and the script discards its reply.
+    /// The command writes to the key in its first argument, and the script cannot see its outcome.
     BlindWrite,
     /// The command may write, and the script may decide by its outcome.
     Write,
@@ -34,8 +34,7 @@ pub(super) fn check(args: &Args<'_>, discards_reply: bool) -> Result<CommandKind
         return Err(Rejection::NotAllowed(spec.name));
     }
 
-    // A function can deny by raising an error.
-    let is_blind = discards_reply && spec.name != "fcall";
+    let is_blind = discards_reply && only_records(spec, args);
     Ok(if spec.flags.has(Flags::READONLY) || spec.name == "fcall_ro" {
         CommandKind::Lookup
     } else if is_blind {
@@ -43,6 +42,19 @@ pub(super) fn check(args: &Args<'_>, discards_reply: bool) -> Result<CommandKind
     } else {
         CommandKind::Write
     })
+}
+
+/// Whether a command writes to one key, and succeeds whether or not that key exists. With others,
+/// such as RENAME and FCALL, a script can deny through the error that `redis.call` raises.
+fn only_records(spec: &CommandSpec, args: &Args<'_>) -> bool {
+    match spec.name {
+        "incr" | "incrby" | "incrbyfloat" | "decr" | "decrby" => true,
+        "hincrby" | "hincrbyfloat" | "zincrby" => true,
+        "set" | "setex" | "hset" | "sadd" | "zadd" | "pfadd" | "lpush" | "rpush" | "xadd" => true,
+        "expire" | "pexpire" | "expireat" | "ltrim" | "zremrangebyscore" | "publish" => true,
+        "del" => args.len() == 2,
+        _ => false,
+    }
 }
 
 fn is_allowed(spec: &CommandSpec, args: &Args<'_>) -> bool {

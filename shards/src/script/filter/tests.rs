@@ -330,6 +330,9 @@ fn a_write_is_blind_if_its_reply_is_discarded() {
         ("return redis.call('INCR', 'a')", CommandKind::Write),
         ("pcall(redis.call, 'INCR', 'a')", CommandKind::Write),
         ("redis.call('FCALL', 'f', 0)", CommandKind::Write),
+        ("redis.call('RENAME', 'a', 'b')", CommandKind::Write),
+        ("redis.call('DEL', 'a')", CommandKind::BlindWrite),
+        ("redis.call('DEL', 'a', 'b')", CommandKind::Write),
     ] {
         assert_eq!(first_command(&mut engine(), source), kind, "{source}");
     }

@@ -28,8 +28,8 @@ pub(super) struct CallLog {
 /// How closely the command of a trial run must match the recorded one to get its reply.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum CommandMatch {
-    /// All arguments are equal. A blind write that differs is left out, since it cannot hide a denial.
-    Exact,
+    /// All arguments are equal, except that a blind write that differs is left out.
+    Strict,
     /// The arguments may differ, as those of a counter for each path do.
     Name,
     /// Other arguments are allowed where they cannot hide a denial: a lookup is executed, and a blind
@@ -54,6 +54,8 @@ pub(super) struct Replay {
     matching: CommandMatch,
     next_command: usize,
     next_time: usize,
+    /// The keys of the writes that were left out. No reply about them shows the effect of those writes.
+    stale_keys: Vec<Vec<u8>>,
     /// The kind of the commands that have differed from the recorded ones, also in earlier trials.
     pub(super) deviation: Option<CommandKind>,
 }
@@ -108,7 +110,7 @@ impl CallLog {
 
 impl Replay {
     pub(super) fn new(matching: CommandMatch) -> Self {
-        Self { matching, next_command: 0, next_time: 0, deviation: None }
+        Self { matching, next_command: 0, next_time: 0, stale_keys: Vec::new(), deviation: None }
     }
 
     /// Compares a command with the next one of `log`.
@@ -118,20 +120,28 @@ impl Replay {
         command: Arguments<'_>,
         kind: CommandKind,
     ) -> Replayed<'a> {
+        if kind != CommandKind::BlindWrite && self.names_stale_key(command) {
+            return Replayed::Missing;
+        }
+
         let next = log.commands.iter().nth(self.next_command);
         self.next_command += 1;
 
         match next {
             Some((recorded, reply)) if self.matches(recorded, command) => Replayed::Reply(reply),
             None if log.has_met_outage && log.is_recording => Replayed::Unavailable,
-            _ => self.deviate(kind),
+            _ => self.deviate(command, kind),
         }
+    }
+
+    fn names_stale_key(&self, command: Arguments<'_>) -> bool {
+        command.iter().skip(1).any(|argument| self.stale_keys.iter().any(|key| key == argument))
     }
 
     fn matches(&self, recorded: &[u8], command: Arguments<'_>) -> bool {
         let mut recorded = decode_arguments(recorded);
         match self.matching {
-            CommandMatch::Exact | CommandMatch::Harmless => recorded.eq(command.iter()),
+            CommandMatch::Strict | CommandMatch::Harmless => recorded.eq(command.iter()),
             CommandMatch::Name => {
                 let names = recorded.next().zip(command.get(0));
                 names.is_some_and(|(one, other)| one.eq_ignore_ascii_case(other))
@@ -139,14 +149,15 @@ impl Replay {
         }
     }
 
-    fn deviate(&mut self, kind: CommandKind) -> Replayed<'static> {
+    fn deviate(&mut self, command: Arguments<'_>, kind: CommandKind) -> Replayed<'static> {
         let is_only_kind = *self.deviation.get_or_insert(kind) == kind;
 
         match (self.matching, kind) {
             (CommandMatch::Harmless, CommandKind::Lookup) if is_only_kind => Replayed::Execute,
-            (CommandMatch::Exact | CommandMatch::Harmless, CommandKind::BlindWrite)
+            (CommandMatch::Strict | CommandMatch::Harmless, CommandKind::BlindWrite)
                 if is_only_kind =>
             {
+                self.stale_keys.extend(command.get(1).map(<[u8]>::to_vec));
                 Replayed::Reply(b"")
             }
             _ => Replayed::Missing,
