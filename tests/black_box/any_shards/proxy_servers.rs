@@ -164,7 +164,7 @@ fn early_responses(driver: &str) {
     for addr in [server.addr, behind.addr] {
         let node = proxy(driver, &[addr]);
         for len in [100, 50_000, 4 << 20] {
-            // Made first: after its response, the proxy waits only a second for a silent client.
+            // The body is made first, since the proxy waits only a second for it after its response.
             let body = content("early", len);
             let mut web = HttpClient::connect(node.http[0]);
             web.send(format!("POST /early HTTP/1.1\r\nHost: a\r\nContent-Length: {len}\r\n\r\n"));

@@ -38,12 +38,13 @@ pub(super) struct History {
     nodes: Mutex<Vec<Option<ControlApi>>>,
 }
 
-/// Ends the writers and watchers when it is dropped, since a failed test would wait for them forever.
+/// Stops the writers and watchers on drop. Otherwise a failed test would wait for their threads forever.
 pub(super) struct StopOnDrop<'a>(&'a History);
 
 impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.is_written.store(true, Ordering::Relaxed);
+        // Every watcher has passed revision 0.
         self.0.last_revision.get_or_init(|| 0);
     }
 }

@@ -310,11 +310,11 @@ impl Cluster {
         history.more_writes(5);
         self.disk.free();
 
-        let serves = || self.described(SMALL)?["serves"].as_u64();
-        let mut freed_at = None;
-        eventually("it serves a newer revision", SOON, || {
-            freed_at = freed_at.or_else(serves);
-            freed_at.is_some() && serves() > freed_at
+        let served_revision = || self.described(SMALL)?["serves"].as_u64();
+        let mut first_revision = None;
+        eventually("the node of the freed disk serves a newer revision", SOON, || {
+            first_revision = first_revision.or_else(served_revision);
+            first_revision.is_some() && served_revision() > first_revision
         });
     }
 
@@ -334,7 +334,7 @@ impl Cluster {
         history.more_writes(3);
         let node = member["name"].as_str().expect("a number").to_owned();
         // An election can refuse the command, or hide that it has taken effect.
-        eventually("it is removed", SOON, || {
+        eventually("the added node is removed", SOON, || {
             let output =
                 self.on(0, |first| run_with(first.admin, &["cluster", "remove", &node], ""));
             output.good || output.err.contains("there is no node")
