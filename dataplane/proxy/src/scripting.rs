@@ -109,7 +109,7 @@ pub enum ScriptEvent {
 pub enum CommandKind {
     /// The command changes nothing.
     Lookup,
-    /// The command writes to the key in its first argument, and the script cannot see its outcome.
+    /// The command writes to the key in its first argument, and the script discards its reply.
     BlindWrite,
     /// The command may write, and the script may decide by its outcome.
     Write,

@@ -11,7 +11,7 @@ use crate::command::{Args, CommandSpec, Flags, Group, ProxyRoute, lookup, resolv
 pub enum CommandKind {
     /// The command changes nothing.
     Lookup,
-    /// The command writes to the key in its first argument, and the script cannot see its outcome.
+    /// The command writes to the key in its first argument, and the script discards its reply.
     BlindWrite,
     /// The command may write, and the script may decide by its outcome.
     Write,
@@ -50,9 +50,12 @@ fn only_records(spec: &CommandSpec, args: &Args<'_>) -> bool {
     match spec.name {
         "incr" | "incrby" | "incrbyfloat" | "decr" | "decrby" => true,
         "hincrby" | "hincrbyfloat" | "zincrby" => true,
-        "set" | "setex" | "hset" | "sadd" | "zadd" | "pfadd" | "lpush" | "rpush" | "xadd" => true,
-        "expire" | "pexpire" | "expireat" | "ltrim" | "zremrangebyscore" | "publish" => true,
-        "del" => args.len() == 2,
+        "set" | "setnx" | "setex" | "psetex" | "setbit" | "append" => true,
+        "hset" | "hsetnx" | "hmset" | "sadd" | "zadd" | "pfadd" | "geoadd" => true,
+        "lpush" | "rpush" | "xadd" | "publish" => true,
+        "hdel" | "srem" | "zrem" | "zremrangebyscore" | "zremrangebyrank" => true,
+        "ltrim" | "xtrim" | "expire" | "pexpire" | "expireat" | "pexpireat" => true,
+        "del" | "unlink" => args.len() == 2,
         _ => false,
     }
 }
