@@ -27,32 +27,54 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout of building a snapshot.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Compacts the log whenever it exceeds its size limit.
+/// Compacts the log whenever it exceeds its size limit, and stores the snapshots that the state
+/// machine requires.
 pub(super) async fn compact_log(raft: Raft, log: LogStore, machine: Machine, node: NodeId) {
     loop {
         log.set_limit(log_limit(machine.snapshot_bytes(), node));
-        wait(&log).await;
-        let Some(last) = log.last_before(KEPT_BYTES) else { continue };
-        machine.allow_snapshot();
-        if raft.trigger().snapshot().await.is_err() {
-            return; // the group has ended
-        }
-        let covered = async {
-            while snapshot_index(&raft) < Some(last) {
-                tokio::time::sleep(POLL_INTERVAL).await;
-                // openraft ignores a trigger while it is busy with an earlier one.
-                if machine.is_snapshot_allowed() {
-                    let _ = raft.trigger().snapshot().await;
-                }
-            }
+
+        let outcome = tokio::select! {
+            () = wait(&log) => compact(&raft, &log, &machine).await,
+            index = machine.required_snapshot() => store_snapshot(&raft, &machine, index).await,
         };
-        // Uncommitted entries stay. Without a majority, the log does not grow either.
-        let covered = tokio::time::timeout(TIMEOUT, covered).await;
-        if covered.is_ok() && raft.trigger().purge_log(last).await.is_err() {
+        if outcome.is_err() {
             return;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// The Raft group has stopped.
+struct GroupEnded;
+
+/// Replaces all but the newest entries by a snapshot.
+async fn compact(raft: &Raft, log: &LogStore, machine: &Machine) -> Result<(), GroupEnded> {
+    let Some(last) = log.last_before(KEPT_BYTES) else { return Ok(()) };
+    store_snapshot(raft, machine, last).await?;
+
+    // Uncommitted entries stay. Without a majority, the log does not grow either.
+    if snapshot_index(raft) >= Some(last) {
+        raft.trigger().purge_log(last).await.map_err(|_| GroupEnded)?;
+    }
+    Ok(())
+}
+
+/// Triggers a snapshot, and waits up to [`TIMEOUT`] for one that covers `index`.
+async fn store_snapshot(raft: &Raft, machine: &Machine, index: u64) -> Result<(), GroupEnded> {
+    machine.allow_snapshot();
+    raft.trigger().snapshot().await.map_err(|_| GroupEnded)?;
+
+    let covered = async {
+        while snapshot_index(raft) < Some(index) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            // openraft ignores a trigger while it is busy with an earlier one.
+            if machine.is_snapshot_allowed() {
+                let _ = raft.trigger().snapshot().await;
+            }
+        }
+    };
+    let _ = tokio::time::timeout(TIMEOUT, covered).await;
+    Ok(())
 }
 
 /// The log size that triggers a snapshot. The members of a group have equal logs, so the limit

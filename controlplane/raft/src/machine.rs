@@ -9,6 +9,7 @@ use atomic_file::stored_file;
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
+use tokio::sync::Notify;
 
 use super::compaction::MAX_BYTES;
 use super::snapshot::{self, FILE, Snapshot, SnapshotData, SnapshotHandle, invalid};
@@ -41,6 +42,12 @@ pub trait StateMachine: Send + 'static {
     /// # Errors
     /// If the snapshot does not decode.
     fn restore(&mut self, snapshot: &[u8]) -> Result<(), String>;
+
+    /// Whether an older release must not start with this state. It would skip the commands that it
+    /// does not know, but refuses such a snapshot, so one is stored as soon as this becomes true.
+    fn excludes_older_releases(&self) -> bool {
+        false
+    }
 }
 
 struct State {
@@ -60,6 +67,7 @@ pub(super) struct Machine {
     is_closed: Arc<AtomicBool>,
     /// Whether openraft may build a snapshot; see [`Self::allow_snapshot`].
     is_snapshot_allowed: Arc<AtomicBool>,
+    snapshot_required: Arc<Notify>,
     pub(super) health: StorageHealth,
 }
 
@@ -77,6 +85,7 @@ impl Machine {
             saved: Arc::default(),
             is_closed: Arc::default(),
             is_snapshot_allowed: Arc::default(),
+            snapshot_required: Arc::default(),
             health: StorageHealth::default(),
         };
         if let Some(snapshot) = snapshot::read(&opened.file)? {
@@ -140,6 +149,13 @@ impl Machine {
         self.is_snapshot_allowed.load(Ordering::Acquire)
     }
 
+    /// Waits until [`StateMachine::excludes_older_releases`] becomes true. Returns the log index that
+    /// a snapshot must cover.
+    pub(super) async fn required_snapshot(&self) -> u64 {
+        self.snapshot_required.notified().await;
+        self.state().meta.last_log_id.map_or(0, |last| last.index)
+    }
+
     /// Waits for a snapshot that is being written, and prevents further snapshot writes.
     pub(super) fn close(&self) {
         self.is_closed.store(true, Ordering::Release);
@@ -159,7 +175,15 @@ impl Machine {
         state.meta.last_log_id = Some(entry.log_id);
         match entry.payload {
             EntryPayload::Blank => Response::default(),
-            EntryPayload::Normal(command) => Response(state.machine.apply(&command.0)),
+            EntryPayload::Normal(command) => {
+                let was_excluding = state.machine.excludes_older_releases();
+                let response = state.machine.apply(&command.0);
+
+                if !was_excluding && state.machine.excludes_older_releases() {
+                    self.snapshot_required.notify_one();
+                }
+                Response(response)
+            }
             EntryPayload::Membership(members) => {
                 state.meta.last_membership = StoredMembership::new(Some(entry.log_id), members);
                 Response::default()

@@ -102,3 +102,28 @@ fn restored_tasks_reach_the_handler_with_their_bodies_and_ids() {
     assert_eq!(enqueue(&new, &["done", "further"]), "run 1\nrun 5\n");
     assert_eq!(take_deliveries(1)[0].name, "further");
 }
+
+/// 0.4.0 refuses such a snapshot. From the log alone it would start, and skip the restored tasks.
+#[test]
+#[ignore = "ci: slow"]
+fn a_member_of_a_cluster_stores_a_snapshot_with_the_restore() {
+    let dir = Folder::new();
+    let backup = dir.path("backup").display().to_string();
+    let job = "apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {name: mail}\n\
+        spec: {suspend: true, http: {url: 'http://127.0.0.1:1/'}}\n";
+
+    let mut old = start(&dir, "old", &[]);
+    apply(old.admin, job);
+    enqueue(&old, &["waits"]);
+    must(old.admin, &["cluster", "backup", "--all", &backup]);
+    kill(&mut old);
+
+    let new = start(&dir, "new", &[]);
+    must(new.admin, &["cluster", "token"]);
+    must(new.admin, &["cluster", "restore", "--all", &backup, "--tasks"]);
+
+    eventually("the snapshot has the restore", SOON, || {
+        let snapshot = std::fs::read(dir.path("new/raft/jobs/snapshot")).unwrap_or_default();
+        String::from_utf8_lossy(&snapshot).contains("\"restored\"")
+    });
+}

@@ -238,6 +238,11 @@ impl StateMachine for JobsMachine {
         *self.committed() = CommittedState { epoch, state };
         Ok(())
     }
+
+    /// Restored tasks share their log entries with a change that 0.4.0 does not know.
+    fn excludes_older_releases(&self) -> bool {
+        self.committed().state.tasks().restored.is_some()
+    }
 }
 
 /// The scheduler's [`Log`] in a cluster, backed by the Raft group.
