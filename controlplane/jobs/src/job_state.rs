@@ -72,6 +72,8 @@ pub(super) struct JobState {
     documents: Mutex<Option<Documents>>,
     /// The queue of the scheduler thread, while this node is the scheduler.
     scheduler: Mutex<Option<Sender<Input>>>,
+    /// Whether a scheduler thread has ever run on this node.
+    has_scheduled: AtomicBool,
     /// Bounds the queued heartbeats to [`MAX_QUEUED_HEARTBEATS`].
     pub(super) heartbeat_permits: Arc<Semaphore>,
     pub(super) queued_heartbeats: Arc<QueuedHeartbeats>,
@@ -132,6 +134,7 @@ impl JobState {
             options,
             documents: Mutex::default(),
             scheduler: Mutex::default(),
+            has_scheduled: AtomicBool::new(false),
             heartbeat_permits: Arc::new(Semaphore::new(MAX_QUEUED_HEARTBEATS)),
             queued_heartbeats: Arc::default(),
             outboxes: Outboxes::default(),
@@ -208,13 +211,15 @@ impl JobState {
 
     /// Whether this is a standalone node that has never had a job.
     pub(super) fn has_none(&self) -> bool {
-        self.member.get().is_none() && lock(&self.scheduler).is_none()
+        self.member.get().is_none() && !self.has_scheduled.load(Ordering::Acquire)
     }
 
     /// Registers the queue of the scheduler thread, or `None` once the thread has exited.
     pub(super) fn set_scheduler(&self, scheduler: Option<Sender<Input>>) {
         let is_gone = scheduler.is_none();
         *lock(&self.scheduler) = scheduler;
+        self.has_scheduled.fetch_or(!is_gone, Ordering::Release);
+
         if is_gone {
             self.outboxes.close_all();
             self.show(JobMetrics::default());
@@ -369,8 +374,13 @@ impl JobState {
                         }
                     }
                 },
-                None if self.member.get().is_none() => {
+                None if self.has_none() => {
                     return Err(JobError::missing("this node has no jobs: give it a ScheduledJob"));
+                }
+                None if self.member.get().is_none() => {
+                    return Err(JobError::unavailable(
+                        "jobs are stopped, as during an upgrade; ask again later",
+                    ));
                 }
                 None => {}
             }

@@ -475,15 +475,16 @@ mod tests {
         load_text("a.yaml", &text, 1).expect("a job").jobs
     }
 
-    /// A configuration reload before the node is ready takes effect, even though the old and new
-    /// jobs both have revision 0, as jobs from files do.
-    #[test]
-    fn a_reload_before_readiness_takes_effect() {
+    fn new_directory() -> PathBuf {
         let directory =
             std::env::temp_dir().join(format!("corelane-jobs-{}", net::runtime::random()));
         std::fs::create_dir_all(&directory).expect("a folder");
-        let service = JobService::new(ServiceOptions {
-            directory: Some(directory.clone()),
+        directory
+    }
+
+    fn service_in(directory: &Path) -> JobService {
+        JobService::new(ServiceOptions {
+            directory: Some(directory.to_owned()),
             protected_paths: Vec::new(),
             offer: Offer::default(),
             worker_timeout: Duration::from_secs(10),
@@ -493,7 +494,31 @@ mod tests {
             output_limit: 0,
             random: 1,
             is_ending: Arc::new(|| false),
-        });
+        })
+    }
+
+    /// A client takes 404 to mean that its job or task does not exist, and repeats only after 503.
+    #[test]
+    fn a_stopped_scheduler_is_unavailable_rather_than_without_jobs() {
+        let directory = new_directory();
+        let service = service_in(&directory);
+        service.begin(jobs("a"), 0).expect("it schedules");
+        service.close(|| false);
+
+        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+        let reply = runtime.block_on(service.shared.ask(crate::calls::SchedulerCall::Workers));
+        assert_eq!(reply.err().map(|error| error.status), Some(503));
+        assert!(!service.shared.has_none());
+
+        std::fs::remove_dir_all(directory).expect("remove");
+    }
+
+    /// A configuration reload before the node is ready takes effect, even though the old and new
+    /// jobs both have revision 0, as jobs from files do.
+    #[test]
+    fn a_reload_before_readiness_takes_effect() {
+        let directory = new_directory();
+        let service = service_in(&directory);
         service.set_jobs(jobs("new"), 0).expect("nothing runs yet");
         service.begin(jobs("old"), 0).expect("it schedules");
         let names: Vec<_> =
