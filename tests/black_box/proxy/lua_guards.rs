@@ -275,7 +275,7 @@ fn a_script_that_only_counts_lets_rewritten_requests_pass() {
 }
 
 #[test]
-fn a_skipped_write_hides_no_denial() {
+fn a_skipped_write_hides_no_denial_of_its_script() {
     let site = Site::start(WRITES);
 
     for (target, status) in [
@@ -297,6 +297,7 @@ fn validate_names_the_rewrites_that_a_script_may_be_unable_to_judge() {
         "{type: Lua, lua: {user: default, request: \"local open = redis.call('GET', 'open')\"}}";
     let by_path = lookup.replace("'open'", "req.get('path')");
     let plain = "{type: Lua, lua: {request: 'req.respond(401)'}}";
+    let moving = "{type: Lua, lua: {request: \"req.set_path('/new')\"}}";
     let exempt =
         format!("{lookup}, {{type: RequestOptions, requestOptions: {{clientPathOnly: true}}}}");
     let strip =
@@ -309,6 +310,7 @@ fn validate_names_the_rewrites_that_a_script_may_be_unable_to_judge() {
         (strip, "/admin", lookup, true),
         (&format!("{by_path}, {strip}"), "/", &by_path, true),
         (&format!("{lookup}, {strip}"), "/", lookup, false),
+        (strip, "/admin", moving, true),
         (strip, "/", plain, false),
         (strip, "/", &exempt, false),
         (fixed, "/", lookup, false),

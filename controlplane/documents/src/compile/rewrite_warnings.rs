@@ -33,7 +33,7 @@ enum Check {
     Auth(String),
     /// The service of an AuthPolicy is asked about each rewritten path.
     Forward,
-    /// This path belongs to a rule whose script may need the cache to judge it.
+    /// This path belongs to a rule whose script may change it, or need the cache to judge it.
     Script(String),
 }
 
@@ -88,7 +88,7 @@ pub(super) fn bypasses(config: &CompiledConfig) -> Vec<Bypass> {
     let warn = |rewrite: &PathRewrite| {
         let view = config.rule(rewrite.rule);
         let (route, rule, filter) = (view.route(), view.name(), rewrite.filter);
-        // That search visits each rule of the host.
+        // Skipped without policies, since it visits each rule of the host.
         let denied_path = || has_policies.then(|| rules.denied_path(rewrite))?;
         let access = rules.entered_path(rewrite, &protected).or_else(denied_path);
         let checks = access.into_iter().chain(rules.forward_policy(rewrite.rule));
@@ -247,7 +247,7 @@ impl<'c> Rules<'c> {
         Some((&found?.policy, Check::Forward))
     }
 
-    /// Finds a path into which the rewrite leads, and whose script may be unable to judge it.
+    /// Finds a path into which the rewrite leads, and whose script may deny the rewritten request.
     fn script_path(
         &self,
         rewrite: &PathRewrite,
@@ -263,7 +263,7 @@ impl<'c> Rules<'c> {
         let result = rewrite.result(own.path);
         let owner = LazyCell::new(|| neighbours.iter().find(|row| fits(row, &result)));
 
-        scripts.needing_replies(own).find_map(|row| {
+        scripts.obstacles_of(own).find_map(|row| {
             let path = if rewrite.reaches(row.path) {
                 row.path
             } else if fits(row, &result) && *owner == Some(row) {
@@ -349,8 +349,8 @@ impl fmt::Display for Bypass {
             Check::Script(path) => write!(
                 f,
                 "leads to {path}, where HTTPRoute {policy} has a Lua filter, so the rewritten \
-                 requests get 403 if its script needs the cache to decide about the new path, unless \
-                 the script's rule has requestOptions.clientPathOnly: true"
+                 requests get 403 if its script changes the new path or needs the cache to decide \
+                 about it, unless the script's rule has requestOptions.clientPathOnly: true"
             ),
         }
     }
