@@ -223,7 +223,7 @@ pub(crate) enum FullBackupError {
     Configuration(#[from] FileError),
     #[error("the tasks of the backup are from a later release: {0}")]
     Tasks(#[from] serde_json::Error),
-    #[error("the backup lacks its {}; leave out --tasks to restore the rest", .0.display())]
+    #[error("the backup lacks its {}, like all backups of 0.4.0 and earlier; leave out --tasks to restore the rest", .0.display())]
     NoTasks(PathBuf),
 }
 
