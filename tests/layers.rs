@@ -9,7 +9,7 @@ use std::process::Command;
 use serde_json::Value;
 
 /// Each workspace crate, with the workspace crates that it may import.
-const ALLOWED: [(&str, &[&str]); 29] = [
+const ALLOWED: [(&str, &[&str]); 30] = [
     ("base", &[]),
     ("routing", &["base"]),
     ("store", &["base"]),
@@ -38,6 +38,10 @@ const ALLOWED: [(&str, &[&str]); 29] = [
         ],
     ),
     (
+        "storage",
+        &["base", "store", "replication", "lock-free", "driver", "atomic-file", "host-info"],
+    ),
+    (
         "dataplane",
         &[
             "base",
@@ -48,6 +52,7 @@ const ALLOWED: [(&str, &[&str]); 29] = [
             "shards",
             "driver",
             "proxy",
+            "storage",
             "lock-free",
             "atomic-file",
             "http-codec",
@@ -166,7 +171,7 @@ const DRIVER: &[&str] = &[
 /// protocols depend on its `Context`, while its event loop depends on the protocols.
 const DATA_PLANE: &[&str] = &[
     "channel http publish resp trim",
-    "storage",
+    "storage transfer",
     "shard",
     "limits replication",
     "relay",
@@ -211,11 +216,12 @@ const SOLE_USERS: [(&str, &str); 3] =
     [("openraft", "raft"), ("kube", "kubernetes"), ("k8s-openapi", "kubernetes")];
 
 /// Workspace crates, each with crates that neither it nor its tests may wait for in a build.
-const BUILDS_WITHOUT: [(&str, &[&str]); 8] = [
+const BUILDS_WITHOUT: [(&str, &[&str]); 9] = [
     ("limit", &["shards", "mlua"]),
     ("replication", &["shards", "mlua"]),
     ("driver", &["shards", "mlua"]),
     ("proxy", &["shards", "mlua"]),
+    ("storage", &["shards", "mlua"]),
     ("corelane-sim", &["kube", "openraft"]),
     ("convert", &["shards", "tokio"]),
     ("documents", &["tokio"]),

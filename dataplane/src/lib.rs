@@ -10,5 +10,12 @@ pub mod resp;
 mod resp_proxy;
 mod resp_server;
 pub mod shard;
-pub mod storage;
+pub mod transfer;
 pub mod trim;
+
+/// Persistence, and the transfer of keys in an upgrade.
+pub mod storage {
+    pub use ::storage::*;
+
+    pub use crate::transfer;
+}

@@ -1,5 +1,5 @@
 //! Public log targets. A target is a module path by default, but the crates in `controlplane/` all
-//! log as `controlplane`, and `driver` and `proxy` as parts of `dataplane`, in the field `target` and
+//! log as `controlplane`, and those in `dataplane/` as parts of `dataplane`, in the field `target` and
 //! in `--log-level`.
 
 use std::borrow::Cow;
@@ -13,9 +13,10 @@ use tracing_subscriber::fmt::{FmtContext, format};
 use tracing_subscriber::registry::LookupSpan;
 
 /// Crates, and the prefix that replaces their name in a target.
-const CRATE_TARGETS: [(&str, &str); 8] = [
+const CRATE_TARGETS: [(&str, &str); 9] = [
     ("driver", "dataplane"),
     ("proxy", "dataplane::proxy"),
+    ("storage", "dataplane::storage"),
     ("documents", "controlplane"),
     ("net", "controlplane"),
     ("jobs", "controlplane::jobs"),
@@ -101,6 +102,7 @@ mod tests {
         assert_eq!(public_target("driver::driver::epoll"), "dataplane::driver::epoll");
         assert_eq!(public_target("proxy::backend::dial"), "dataplane::proxy::backend::dial");
         assert_eq!(public_target("dataplane::proxy::rls"), "dataplane::proxy::rls");
+        assert_eq!(public_target("storage::log_thread"), "dataplane::storage::log_thread");
     }
 
     #[test]

@@ -1,0 +1,376 @@
+//! Delivers recovered records to the shards that now own their slots.
+//!
+//! Each shard has a ring of record chunks, each small enough for one event loop turn. The recovery
+//! thread blocks while a ring is full; a shard never blocks.
+//!
+//! ```text
+//! files -> recovery thread -- Homes --ring--> LoadPort -> store of shard 0
+//!                                   \--ring--> LoadPort -> store of shard 1
+//! ```
+
+#![forbid(unsafe_code)]
+
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use base::ids::{ShardId, SlotId};
+use base::partition::Partition;
+use base::time::Now;
+use store::journal::{
+    Batches, CrossShardTransfer, LoadError, Loader, Position, Record, TransferredValue,
+    split_records,
+};
+use store::snapshot::{ChunkHead, Positions};
+use store::{ScanCursor, Store};
+
+use super::port::Wake;
+use lock_free::channel::ring::{Receiver, Sender, ring};
+
+/// Target size of one chunk of records sent to a shard during recovery: about a thousand keys,
+/// which it loads in 0.3 ms.
+const CHUNK_BYTES: usize = 128 << 10;
+/// Maximum number of chunks queued per shard: 2 MB, which keeps the shard busy during a read,
+/// and fits beside the keys of a full node.
+const PORTIONS: usize = 16;
+/// Interval at which the recovery thread checks on a shard that it waits for.
+const POLL_INTERVAL: Duration = Duration::from_micros(100);
+
+/// A message from the recovery thread to a shard.
+enum LoadItem {
+    /// Records from a snapshot, and the cursors of their chunk.
+    Chunk(Range<ScanCursor>, Vec<u8>),
+    /// Marks the end of the snapshot. Holds the journal position at which each snapshot chunk was
+    /// taken, so that the shard can skip journal records that the snapshot already includes.
+    Known(Arc<Positions>),
+    /// Batches from the journal.
+    Batches(Batches),
+    /// Asks for the value that a RENAME or COPY passes to another shard. The recovery thread waits
+    /// for the response.
+    TakeSource(CrossShardTransfer, flume::Sender<Option<TransferredValue>>),
+    /// The value that a RENAME or COPY passes to this shard, which responds once it is stored.
+    StoreValue(TransferredValue, flume::Sender<()>),
+    /// Asks the shard to respond once it has loaded the earlier items.
+    Barrier(flume::Sender<()>),
+    /// All records have been sent.
+    End,
+}
+
+/// State shared by the recovery thread and the shards.
+#[derive(Default)]
+struct Shared {
+    /// The first load error of any shard.
+    error: OnceLock<LoadError>,
+    /// Set if a shard dropped its `LoadPort` before it finished loading.
+    gone: AtomicBool,
+    /// Set when the recovery thread drops its `LoadRouter`, so that no more records will arrive.
+    closed: AtomicBool,
+    /// Number of shards that have finished loading.
+    done: AtomicU16,
+}
+
+/// A shard's receiving end of the recovered records.
+pub struct LoadPort {
+    from: Receiver<LoadItem>,
+    loader: Loader,
+    shared: Arc<Shared>,
+    done: bool,
+}
+
+/// Outcome of [`LoadPort::step`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LoadStep {
+    /// One chunk was loaded, and more may be ready.
+    Loaded,
+    /// No records are queued. The shard is woken when more arrive.
+    Waiting,
+    /// All keys are loaded.
+    Done,
+    /// Recovery stopped early. The recovery thread reports the error.
+    Abandoned,
+}
+
+impl LoadPort {
+    /// Lets loading continue when stored records are missing, as in a damaged data directory; see
+    /// [`Loader::allow_gaps`].
+    pub fn allow_gaps(&mut self) {
+        self.loader.allow_gaps();
+    }
+
+    /// Loads the next chunk, if one is ready.
+    ///
+    /// # Errors
+    /// Fails if a record cannot be applied. The recovery thread sees the error too.
+    pub fn step(&mut self, store: &mut Store, now: Now) -> Result<LoadStep, LoadError> {
+        if self.done {
+            return Ok(LoadStep::Done);
+        }
+        // Read the flag first: everything sent before the close is then in the ring.
+        let closed = self.shared.closed.load(Ordering::Acquire);
+        let Some(chunk) = self.from.pop() else {
+            return Ok(if closed { LoadStep::Abandoned } else { LoadStep::Waiting });
+        };
+        store.set_filling(true);
+        let loaded = match *chunk {
+            LoadItem::Chunk(range, records) => {
+                self.loader.chunk_of_range(store, &range, &records, now)
+            }
+            LoadItem::Batches(batches) => {
+                let mut each = batches.iter();
+                each.try_for_each(|(at, records)| self.loader.batch(store, at, records, now))
+            }
+            LoadItem::TakeSource(transfer, response) => {
+                let value = self.loader.take_source(store, &transfer, now);
+                // The send fails only if recovery has stopped.
+                value.map(|value| drop(response.send(value)))
+            }
+            LoadItem::StoreValue(value, stored) => value.store(store, now).inspect(|()| {
+                // The send fails only if recovery has stopped.
+                let _ = stored.send(());
+            }),
+            LoadItem::Known(known) => {
+                self.loader.after_snapshot(known);
+                Ok(())
+            }
+            LoadItem::Barrier(response) => {
+                let _ = response.send(()); // fails only if recovery has stopped
+                Ok(())
+            }
+            LoadItem::End => {
+                self.done = true;
+                self.shared.done.fetch_add(1, Ordering::AcqRel);
+                store.set_filling(false);
+                return Ok(LoadStep::Done);
+            }
+        };
+        if let Err(error) = loaded {
+            // Only the first error is reported.
+            let _ = self.shared.error.set(error);
+            return Err(error);
+        }
+        Ok(LoadStep::Loaded)
+    }
+}
+
+impl Drop for LoadPort {
+    fn drop(&mut self) {
+        if !self.done {
+            self.shared.gone.store(true, Ordering::Release);
+        }
+    }
+}
+
+/// The reason why the shards accept no more records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stopped {
+    /// A shard failed to load a record.
+    Load(LoadError),
+    /// The node is shutting down.
+    Gone,
+}
+
+/// Routes the records that the recovery thread reads to the shards that own their hash slots.
+pub struct LoadRouter<F = fn(ShardId)> {
+    /// Called with the receiver of each item that was sent; see [`LoadRouter::inline`].
+    after_send: F,
+    partition: Partition,
+    lanes: Vec<(Sender<LoadItem>, Wake)>,
+    shared: Arc<Shared>,
+    /// Journal batches buffered for each shard.
+    batches: Vec<Batches>,
+}
+
+impl<F> Drop for LoadRouter<F> {
+    fn drop(&mut self) {
+        self.shared.closed.store(true, Ordering::Release);
+        self.lanes.iter().for_each(|(_, wake)| wake());
+    }
+}
+
+impl LoadRouter {
+    /// Creates the router, and a receiving end for each shard of `partition`.
+    pub fn new(partition: Partition, wakes: Vec<Wake>) -> (Self, Vec<LoadPort>) {
+        Self::inline(partition, wakes, |_| ())
+    }
+}
+
+impl<F: FnMut(ShardId)> LoadRouter<F> {
+    /// Like [`LoadRouter::new`], for shards that run on the recovery's own thread. `after_send` must
+    /// let the shard load the item, so that the router never has to wait.
+    pub fn inline(partition: Partition, wakes: Vec<Wake>, after_send: F) -> (Self, Vec<LoadPort>) {
+        assert_eq!(wakes.len(), usize::from(partition.shards()), "each shard can be woken");
+        let shared = Arc::<Shared>::default();
+        let numbers = (0..partition.shards()).map(ShardId);
+        let (lanes, ports): (Vec<_>, _) = numbers
+            .zip(wakes)
+            .map(|(shard, wake)| {
+                let (to, from) = ring(PORTIONS);
+                let loader = Loader::new(partition.slots(shard));
+                let port = LoadPort { from, loader, shared: shared.clone(), done: false };
+                ((to, wake), port)
+            })
+            .unzip();
+        let batches = lanes.iter().map(|_| Batches::default()).collect();
+        (Self { after_send, partition, lanes, shared, batches }, ports)
+    }
+
+    /// The number of shards that get keys.
+    pub(super) fn key_shards(&self) -> u16 {
+        self.partition.key_shards()
+    }
+
+    /// Sends a chunk of a snapshot to the shards that own its slots.
+    pub fn chunk(&mut self, head: &ChunkHead, records: &[u8]) -> Result<(), Stopped> {
+        if records.is_empty() {
+            return Ok(());
+        }
+        // The first chunk has the catalog, which every shard needs.
+        let end = if head.from.0 == 0 { ScanCursor::END } else { head.to };
+        let last = ScanCursor(end.0 - 1);
+        let slot = |at: ScanCursor| at.slot().unwrap_or(SlotId::LAST);
+        let homes = self.partition.receivers(&(slot(head.from)..=slot(last)));
+        let mut rest = records;
+        while !rest.is_empty() {
+            let (chunk, after) = split_records(rest, CHUNK_BYTES);
+            for shard in homes.clone() {
+                // Each shard skips the slots that it does not own.
+                self.send(ShardId(shard), LoadItem::Chunk(head.from..head.to, chunk.to_vec()))?;
+            }
+            rest = after;
+        }
+        Ok(())
+    }
+
+    /// Tells all shards that the snapshot is complete, and which journal positions it covers.
+    pub(super) fn known(&mut self, known: &Arc<Positions>) -> Result<(), Stopped> {
+        self.each(|_| LoadItem::Known(known.clone()))
+    }
+
+    /// Sends a batch of journal records to the shards that own its keys.
+    pub(super) fn batch(&mut self, at: Position, records: &[u8]) -> Result<(), Stopped> {
+        if self.partition.is_single() {
+            self.batches[0].records().push_encoded(records);
+        } else {
+            self.divide(at, records)?;
+        }
+        (0..self.partition.shards()).try_for_each(|n| self.end_batch(ShardId(n), at, CHUNK_BYTES))
+    }
+
+    /// Ends a shard's part of the batch `at`, and sends its buffered batches if they have at least
+    /// `min_bytes`.
+    fn end_batch(&mut self, shard: ShardId, at: Position, min_bytes: usize) -> Result<(), Stopped> {
+        let batches = &mut self.batches[usize::from(shard.0)];
+        if batches.is_open() {
+            batches.end(at);
+        }
+        if batches.bytes() < min_bytes {
+            return Ok(());
+        }
+        let batches = std::mem::take(batches);
+        self.send(shard, LoadItem::Batches(batches))
+    }
+
+    fn divide(&mut self, at: Position, mut records: &[u8]) -> Result<(), Stopped> {
+        let mut before = records;
+        while let Some(record) =
+            Record::next(&mut records).map_err(|it| Stopped::Load(it.into()))?
+        {
+            let bytes = &before[..before.len() - records.len()];
+            before = records;
+            if let Some(transfer) = CrossShardTransfer::of(&record, at, self.partition) {
+                self.pass_value(transfer, at)?;
+                continue;
+            }
+            for shard in self.partition.receivers(&record.slots()) {
+                self.batches[usize::from(shard)].records().push_encoded(bytes);
+            }
+        }
+        Ok(())
+    }
+
+    /// Passes a value between two shards, after the earlier records of both.
+    fn pass_value(&mut self, transfer: CrossShardTransfer, at: Position) -> Result<(), Stopped> {
+        let (from, to) = (transfer.from, transfer.to);
+        let (response, receiver) = flume::bounded(1);
+        self.end_batch(from, at, 1)?;
+        self.send(from, LoadItem::TakeSource(transfer, response))?;
+        self.end_batch(to, at, 1)?;
+        let Some(value) = self.receive(&receiver)? else { return Ok(()) };
+        let (response, stored) = flume::bounded(1);
+        self.send(to, LoadItem::StoreValue(value, response))?;
+        // Copies must not pile up in the ring of a slow shard.
+        self.receive(&stored)
+    }
+
+    /// Waits for a shard's response.
+    fn receive<T>(&self, receiver: &flume::Receiver<T>) -> Result<T, Stopped> {
+        loop {
+            match receiver.recv_timeout(POLL_INTERVAL) {
+                Ok(response) => return Ok(response),
+                Err(flume::RecvTimeoutError::Timeout) => {}
+                // The shard is about to report its error.
+                Err(flume::RecvTimeoutError::Disconnected) => std::thread::sleep(POLL_INTERVAL),
+            }
+            self.check()?;
+        }
+    }
+
+    fn flush(&mut self) -> Result<(), Stopped> {
+        let mut batches: Vec<_> = self.batches.iter_mut().map(std::mem::take).collect();
+        self.each(|shard| LoadItem::Batches(std::mem::take(&mut batches[usize::from(shard.0)])))
+    }
+
+    /// Flushes the buffered batches, and waits until the shards have loaded all that was sent.
+    pub(super) fn drain(&mut self) -> Result<(), Stopped> {
+        self.flush()?;
+        let (response, responses) = flume::unbounded();
+        self.each(|_| LoadItem::Barrier(response.clone()))?;
+        (0..self.partition.shards()).try_for_each(|_| self.receive(&responses))
+    }
+
+    /// Flushes the buffered batches, and waits until all shards have finished loading.
+    pub fn end(&mut self) -> Result<(), Stopped> {
+        self.flush()?;
+        self.each(|_| LoadItem::End)?;
+        while self.shared.done.load(Ordering::Acquire) < self.partition.shards() {
+            self.check()?;
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        Ok(())
+    }
+
+    /// Fails if a shard has reported an error or has stopped.
+    fn check(&self) -> Result<(), Stopped> {
+        if let Some(error) = self.shared.error.get() {
+            return Err(Stopped::Load(*error));
+        }
+        if self.shared.gone.load(Ordering::Acquire) { Err(Stopped::Gone) } else { Ok(()) }
+    }
+
+    fn each(&mut self, mut chunk: impl FnMut(ShardId) -> LoadItem) -> Result<(), Stopped> {
+        let shards = (0..self.partition.shards()).map(ShardId);
+        shards.into_iter().try_for_each(|shard| {
+            let chunk = chunk(shard);
+            self.send(shard, chunk)
+        })
+    }
+
+    /// Sends a chunk to a shard, blocking while its ring is full.
+    fn send(&mut self, to: ShardId, chunk: LoadItem) -> Result<(), Stopped> {
+        let mut chunk = Box::new(chunk);
+        loop {
+            self.check()?;
+            let (ring, wake) = &mut self.lanes[usize::from(to.0)];
+            match ring.push(chunk) {
+                Ok(()) => {
+                    wake();
+                    (self.after_send)(to);
+                    return Ok(());
+                }
+                Err(back) => chunk = back,
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+}
