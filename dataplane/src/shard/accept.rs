@@ -1,7 +1,7 @@
 //! Accepts connections and assigns them to shards.
 //!
 //! Shard 0 accepts. The proxies' connections go to the shards in rotation. Those of Redis clients are
-//! only queued here, for `redis_accept.rs`.
+//! only queued here, for the cache.
 
 #![forbid(unsafe_code)]
 
@@ -16,6 +16,7 @@ use driver::{Driver, Listener, ListenerId, Socket};
 use driver::{Owner, Service};
 use host_info::descriptors::Supply;
 use rustix::io::Errno;
+use shards::command::Shard;
 use shards::ids::ShardId;
 use shards::session::ServerMode;
 use shards::settings::{BindAddress, Settings};
@@ -28,13 +29,13 @@ use super::links::FrontMessage;
 use super::message::AcceptedConn;
 use super::proxy_headers::{AwaitedHeaders, Outcome};
 use super::rotation::Rotation;
-use super::{Context, shortage};
+use super::shortage;
 
 /// The plaintext, standalone Redis listener.
 const RESP: Listener = Listener { service: Service::Resp(ServerMode::Standalone), tls: None };
 
 /// Maximum number of connections admitted per event loop iteration: about 150 us.
-pub(super) const ACCEPTS_PER_TURN: usize = 64;
+const ACCEPTS_PER_TURN: usize = 64;
 
 /// A shard's listeners, and the accepted connections that have not been handed to a protocol yet.
 pub(super) struct Acceptor {
@@ -99,19 +100,23 @@ impl Acceptor {
     }
 
     /// Opens and closes Redis listeners to match the `bind` setting.
-    pub(super) fn follow_addresses<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        if cx.shard.settings.bind == self.bind || cx.shard.id != ShardId(0) {
+    pub(super) fn follow_addresses(
+        &mut self,
+        driver: &mut impl Driver,
+        shard: &Shard,
+        addresses: &NewAddresses,
+    ) {
+        if shard.settings.bind == self.bind || shard.id != ShardId(0) {
             return;
         }
-        self.bind.clone_from(&cx.shard.settings.bind);
-        let (port, wanted) = (cx.shard.settings.port, cx.shard.settings.addresses());
+        self.bind.clone_from(&shard.settings.bind);
+        let (port, wanted) = (shard.settings.port, shard.settings.addresses());
         let wanted: Vec<BindAddress> = wanted.collect();
         let is_wanted = |ip: &IpAddr| wanted.iter().any(|address| address.ip == *ip);
         for (_, id) in self.resp.extract_if(.., |(ip, _)| !is_wanted(ip)) {
             self.listeners[usize::from(id.0)] = None;
-            cx.driver.close_listener(id);
+            driver.close_listener(id);
         }
-        let addresses = cx.node[0].new_addresses.clone();
         for BindAddress { ip, is_optional } in wanted {
             if self.resp.iter().any(|(open, _)| *open == ip) || addresses.is_skipped(ip) {
                 continue;
@@ -119,7 +124,7 @@ impl Acceptor {
             // The socket is missing if the address was closed after CONFIG SET had seen it open.
             let socket =
                 addresses.take(ip).map_or_else(|| net::listen_once(SocketAddr::new(ip, port)), Ok);
-            let mut listens = |socket: TcpListener| cx.driver.listen(Arc::new(socket.into()));
+            let mut listens = |socket: TcpListener| driver.listen(Arc::new(socket.into()));
             match socket.and_then(|socket| listens(socket).map_err(|error| error.to_string())) {
                 Ok(id) => {
                     self.add(id, RESP);

@@ -33,7 +33,7 @@ use store::persistence::Durability;
 
 use super::links::Mesh;
 use super::member::ShardMember;
-use super::{Context, EventLoop};
+use super::{CacheServer, Context};
 use crate::channel::ring::Receiver;
 use crate::replication::port::Mode;
 use crate::storage::loading::{LoadPort, LoadStep};
@@ -420,7 +420,7 @@ impl<D: Driver> Context<'_, D> {
     }
 }
 
-impl<D: Driver> EventLoop<D> {
+impl CacheServer {
     /// Makes the shard load its keys from the data directory before serving, and journal its
     /// changes afterwards.
     pub fn with_storage(&mut self, storage: ShardStorage) {
@@ -431,6 +431,7 @@ impl<D: Driver> EventLoop<D> {
     }
 
     /// Polls the journal's state at the start of an event loop iteration.
+    #[inline]
     pub(super) fn begin_commit(&mut self) {
         if self.commit.loading.is_some() {
             return self.load_keys();
@@ -525,19 +526,25 @@ impl<D: Driver> EventLoop<D> {
 
     /// Whether keys are being loaded. None may expire meanwhile, since a later record may extend
     /// its TTL.
+    #[inline]
     pub(super) fn is_loading(&self) -> bool {
         self.commit.is_loading()
     }
 
+    /// Abandons the current snapshot, and takes no further one.
+    pub fn stop_snapshots(&mut self) {
+        self.commit.stop_snapshots();
+    }
+
     /// Flushes the last changes before the shard stops.
-    pub(super) fn end_commit(&mut self) -> io::Result<()> {
+    pub fn end_commit(&mut self, driver: &mut impl Driver) -> io::Result<()> {
         // A part with a position that never runs would leave a gap, at which the journal ends.
-        let (mut cx, protocols, _) = self.split();
+        let (mut cx, protocols) = self.split(driver);
         cx.mesh.iter_mut().for_each(|mesh| mesh.log.close_gate(cx.now.mono));
         protocols.catch_up(&mut cx);
-        let start = self.driver.monotonic();
+        let start = driver.monotonic();
         loop {
-            let now = Now { mono: self.driver.monotonic(), ..self.now };
+            let now = Now { mono: driver.monotonic(), ..self.now };
             self.commit.closing = true;
             self.commit.end_batch(&mut self.shard, self.mesh.as_mut(), now);
             let late = u128::from(now.mono.since(start).0) > FINAL_FLUSH_TIMEOUT.as_nanos();

@@ -31,7 +31,7 @@ const FIN_BYTES: usize = 1;
 
 /// The commands of a connection that still run before it ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum DrainScope {
+pub enum DrainScope {
     /// All requests that had reached the node when the drain began.
     Received,
     /// Only the commands that have started.

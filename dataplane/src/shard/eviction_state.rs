@@ -7,10 +7,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use driver::Driver;
 use store::{UsageExport, UsageImport};
 
-use super::{EventLoop, UpgradePhase};
+use super::{CacheServer, UpgradePhase};
 
 /// Keys that one event loop iteration exports or imports: about 50 us.
 const STEP_KEYS: usize = 512;
@@ -75,7 +74,7 @@ impl StateTransfer {
     }
 }
 
-impl<D: Driver> EventLoop<D> {
+impl CacheServer {
     #[inline]
     pub(super) fn transfer_eviction_state(&mut self) {
         let is_requested = self.handle.eviction_state.is_requested.load(Ordering::Acquire);
@@ -86,7 +85,7 @@ impl<D: Driver> EventLoop<D> {
 
     #[cold]
     fn step_eviction_state(&mut self) {
-        let has_keys = !self.is_loading() && !self.upgrade.holds_keys();
+        let has_keys = !self.is_loading() && !self.shard.is_handing_over_keys;
         let handle = &self.handle.eviction_state;
 
         let is_done = match self.eviction_state.as_deref_mut() {
@@ -119,7 +118,7 @@ impl<D: Driver> EventLoop<D> {
     }
 
     /// Exports the eviction state of a shard that stops, unless another process has taken its keys.
-    pub(super) fn export_eviction_state(&mut self) {
+    pub fn export_eviction_state(&mut self) {
         let handle = &self.handle.eviction_state;
         let has_keys = !self.is_loading() && self.handle.upgrade.phase() == UpgradePhase::Serve;
         let is_needed = handle.exports_at_stop.load(Ordering::Acquire)

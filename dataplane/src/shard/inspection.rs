@@ -5,14 +5,14 @@
 
 use std::time::{Duration, Instant};
 
+use driver::Waker;
 use driver::telemetry::Mailbox;
-use driver::{Driver, Waker};
 use shards::command::{KeyQuery, KeyReport};
 use shards::ids::DbId;
 use store::tap::{TapBatch, TapPoll, TapProtocol};
 
 use super::verification::{self, VerifyError};
-use super::{EventLoop, ShardHandle};
+use super::{CacheServer, ShardHandle, ShardHost};
 
 /// Age at which a shard ignores an inspection request from the control plane, so that it does not
 /// consume `corelane tap` events for a caller that has stopped waiting.
@@ -104,11 +104,11 @@ impl ShardHandle {
     }
 }
 
-impl<D: Driver> EventLoop<D> {
+impl CacheServer {
     /// Responds to the control plane's pending requests for `corelane tap` events and for browsing
     /// keys.
     #[inline]
-    pub(super) fn answer_inspection(&mut self) {
+    pub(super) fn answer_inspection(&mut self, host: &impl ShardHost) {
         let (inspection, now) = (&self.handle.inspection, self.now);
         inspection.taps.respond(|form| {
             form.fill(|poll| {
@@ -117,9 +117,9 @@ impl<D: Driver> EventLoop<D> {
                     batch.append(self.shard.taps.poll(poll, now.mono));
                 }
                 if poll.filter.includes(TapProtocol::Http)
-                    && let Some(proxies) = &mut self.front.borrow().proxies
+                    && let Some(events) = host.poll_http_tap(poll, now.mono)
                 {
-                    batch.append(proxies.http.get_mut().taps().poll(poll, now.mono));
+                    batch.append(events);
                 }
                 batch
             });

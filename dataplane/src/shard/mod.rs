@@ -15,6 +15,8 @@
 
 mod accept;
 mod addresses;
+mod cache_host;
+mod cache_turn;
 mod commit;
 mod context;
 mod departures;
@@ -23,6 +25,7 @@ mod drain;
 mod eviction_state;
 mod front;
 mod handle;
+mod host;
 mod inline_storage;
 mod inspection;
 mod key_shards;
@@ -36,6 +39,7 @@ mod park;
 mod pause;
 mod peers;
 mod placement;
+mod probes;
 mod protocols;
 mod proxy_headers;
 mod rebalance;
@@ -44,6 +48,7 @@ mod roles;
 mod rotation;
 mod runner;
 mod scaler;
+mod server;
 mod shortage;
 mod shutdown;
 mod slots;
@@ -60,55 +65,50 @@ use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use driver::peer::ShardPeers;
 use driver::telemetry::LoopStats;
 use driver::tls::TlsConfigs;
-use driver::{
-    ConnRegistry, Driver, DriverKind, Event, Listener, ListenerId, Pausable, Service, Tls, Wait,
-};
-use shards::command::{LimitChecker, NodeInfo, Shard};
+use driver::{Driver, DriverKind, Event, Listener, ListenerId, Pausable, Service, Tls, Wait};
+use shards::command::{LimitChecker, NodeInfo};
 use shards::memory_budget::MemoryBudget;
-use shards::partition::Partition;
 use shards::quota::{Clock, Quota};
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
 use store::Store;
 
 pub(crate) use addresses::NewAddresses;
+pub use cache_turn::{CacheTurn, LoopState, TurnStart};
 pub(crate) use commit::SendOutcome;
 pub use commit::ShardStorage;
 pub use context::Context;
 pub(crate) use context::RequestParts;
-pub(crate) use drain::{DrainScope, LastOutput, READER_TIMEOUT, ReceivedInput};
+pub use drain::DrainScope;
+pub(crate) use drain::{LastOutput, READER_TIMEOUT, ReceivedInput};
 pub use eviction_state::EvictionStateHandle;
 pub use front::ProtocolStats;
 pub use handle::{RunState, ShardHandle};
+pub use host::{DecidedThrottle, Handover, ShardHost};
 pub use inline_storage::{InlineJournal, InlineShards, InlineStorage, StartError};
 pub use memory_pressure::{MemoryLimits, MemoryPressure};
 pub(crate) use message::RemoteReply;
 pub use outstanding::Outstanding;
 pub(crate) use placement::{SharedPlacement, TransitGuard, shard_of_client};
-pub use protocols::ProtocolSetup;
 pub(crate) use rebalance::{
     KeyShardPin, Phase, PortFallback, Progress, SharedRebalance, SpreadRequest,
 };
 pub use runner::ShardRunner;
-pub use upgrade::{UpgradeHandle, UpgradePhase};
+pub use server::{CacheServer, CacheSetup};
+pub use upgrade::{FilterSockets, UpgradeHandle, UpgradePhase};
 pub use verification::VerifyError;
 pub use verifier::Verifier;
 
+use crate::limits::LimitPort;
 use crate::publish::Publisher;
+use crate::replication::ReplicationPort;
 use accept::Acceptor;
-use commit::Commit;
-use context::ShardSettings;
-use departures::Departures;
-use drain::DrainingSockets;
-use eviction_state::StateTransfer;
 use front::{Front, Proxies};
-use links::{Mesh, MeshEndpoint};
-use load_monitor::LoadMonitor;
+use links::MeshEndpoint;
 use pause::SharedFront;
-use protocols::{Protocols, SharedSetup};
-use redis_accept::RedisAcceptor;
 use spin::Spin;
 
 /// The dependencies of an [`EventLoop`].
@@ -138,31 +138,26 @@ pub struct Setup {
     pub spin: Nanos,
 }
 
-/// One shard's thread: its driver, data and protocols.
+/// Setup that is specific to individual protocols.
+#[derive(Default)]
+pub struct ProtocolSetup {
+    /// Setup of the HTTP and TCP proxies, if the node runs them.
+    pub proxy: Option<proxy::Setup>,
+}
+
+/// One shard's thread: its driver, its front and its part of the cache.
 pub struct EventLoop<D> {
     driver: Pausable<Tls<D>>,
     front: Rc<SharedFront<D>>,
     quota: Quota,
-    shard: Shard,
-    mesh: Option<Mesh>,
-    registry: ConnRegistry,
-    departures: Departures,
-    draining_sockets: DrainingSockets,
-    settings: ShardSettings,
+    cache: CacheServer,
     node: Arc<[Arc<ShardHandle>]>,
-    protocols: Protocols,
-    redis_acceptor: RedisAcceptor,
-    /// The load monitor; `None` if keys and connections never move between shards.
-    load_monitor: Option<Box<LoadMonitor>>,
-    commit: Commit,
-    peers: Option<peers::Peers>,
     handle: Arc<ShardHandle>,
     stats: Arc<LoopStats>,
     events: Vec<Event>,
     /// The drain deadline, once shutdown has begun.
     draining: Option<Nanos>,
     upgrade: upgrade::Upgrade,
-    eviction_state: Option<Box<StateTransfer>>,
     spin: Spin,
     /// How long the pending work allows the shard to sleep.
     wait: Wait,
@@ -187,28 +182,22 @@ impl<D: Driver> EventLoop<D> {
         let mut driver = Pausable::new(Tls::new(driver, handle.tls_stats.clone()));
         let now = driver.now();
         let stats = handle.loop_stats.clone();
-        let settings = setup.settings.subscribe();
-        let mut shard = Shard::new(settings.get().clone(), setup.seed, handle.shard_stats.clone());
-        shard.pause = setup.node[0].pause.clone();
-        let blobs = store.as_ref().unwrap_or(&shard.store).blobs();
+
         let front_links = setup.mesh.as_mut().and_then(|endpoint| endpoint.front.take());
-        let mesh = setup.mesh.map(|endpoint| Mesh::new(endpoint, blobs.clone()));
-        if let Some(mesh) = &mesh {
-            let partition = Partition::new(setup.node.len() as u16);
-            let partition = partition
-                .ok_or(io::ErrorKind::InvalidInput)?
-                .with_key_shards(shard.settings.initial_key_shards());
-            shard = shard.in_node(mesh.me(), partition);
-            if partition.is_spread() && !shard.settings.has_dynamic_key_shards {
-                shard.store.divide(partition, mesh.me()); // its indexes need only its own slots
-            }
-            shard = shard.within(setup.budget);
-            mesh.wake_by(driver.waker());
-        }
-        if let Some(store) = store {
-            shard.adopt_store(store);
-        }
-        let load_monitor = LoadMonitor::start(&shard, &setup.node, now.mono);
+        let cache_setup = CacheSetup {
+            mesh: setup.mesh,
+            budget: setup.budget,
+            node: setup.node.clone(),
+            handle: handle.clone(),
+            settings: setup.settings,
+            seed: setup.seed,
+            node_info: setup.node_info,
+            descriptors: setup.protocols.proxy.as_ref().map_or(u64::MAX, |proxy| proxy.descriptors),
+            store,
+        };
+        let cache = CacheServer::new(&driver, cache_setup, now)?;
+        let shard = &cache.shard;
+
         let mut acceptor = Acceptor::new();
         for (listener, service) in setup.listeners {
             acceptor.add(driver.listen(Arc::new(listener))?, Listener::plain(service));
@@ -217,26 +206,15 @@ impl<D: Driver> EventLoop<D> {
             acceptor.add(id, listener);
         }
         acceptor.note_addresses(&shard.settings, &handle.new_addresses);
-        let shared = SharedSetup {
-            handle: &handle,
-            node: &setup.node,
-            shard: mesh.as_ref().map(Mesh::me),
-            settings: setup.settings,
-            node_info: setup.node_info,
-            blobs,
-            descriptors: setup.protocols.proxy.as_ref().map_or(u64::MAX, |proxy| proxy.descriptors),
-            seed: setup.seed,
-        };
-        let protocols = Protocols::new(shared, now);
 
-        let interpreters = protocols.filter_client.interpreters();
+        let interpreters = cache.interpreters();
         let proxies = setup
             .protocols
             .proxy
             .map(|it| Proxies::new(it, &setup.node, shard.id, interpreters, now));
-        let front = Front::new(proxies, acceptor, LimitChecker::new(&shard));
+        let front = Front::new(proxies, acceptor, LimitChecker::new(shard));
         let front =
-            SharedFront::new(front, driver.shared(), front_links, &shard, setup.node.clone());
+            SharedFront::new(front, driver.shared(), front_links, shard, setup.node.clone());
         front.enter(now, Front::follow_config)?;
 
         // Simulated time stands still within a turn.
@@ -249,19 +227,8 @@ impl<D: Driver> EventLoop<D> {
             driver,
             front: Rc::new(front),
             quota: Quota { time: Quota::DEFAULT_TIME, clock },
-            shard,
-            mesh,
-            registry: ConnRegistry::default(),
-            departures: Departures::default(),
-            draining_sockets: DrainingSockets::default(),
-            settings: ShardSettings { subscriber: settings, has_changed: false },
-            redis_acceptor: RedisAcceptor::new(setup.node.len()),
+            cache,
             node: setup.node,
-            protocols,
-            load_monitor,
-            commit: Commit::default(),
-            peers: None,
-            eviction_state: StateTransfer::inherited(&handle.eviction_state),
             handle,
             stats,
             events: Vec::new(),
@@ -284,12 +251,34 @@ impl<D: Driver> EventLoop<D> {
         configs: &Publisher<TlsConfigs>,
         listeners: Vec<(OwnedFd, Listener)>,
     ) -> io::Result<()> {
-        self.registry.set_tls(configs.subscribe());
+        self.cache.with_tls(configs);
         self.front.enter(self.now, |_, cx| cx.proxy.registry.set_tls(configs.subscribe()));
         for (socket, listener) in listeners {
             let id = self.driver.listen(Arc::new(socket))?;
             self.front.borrow().acceptor.add(id, listener);
         }
         Ok(())
+    }
+
+    /// Connects the shard to the peer port, on which other cluster nodes connect. Call this before
+    /// the shard runs.
+    pub fn with_peers(&mut self, peers: ShardPeers) {
+        self.cache.with_peers(peers);
+    }
+
+    /// Connects the shard to the node's limit service. Call this before it runs.
+    pub fn with_limits(&mut self, port: LimitPort) {
+        self.front.borrow().limit_port = Some(port);
+    }
+
+    /// Lets the shard take part in a replicated cache. Call this before it runs.
+    pub fn with_replication(&mut self, port: ReplicationPort) {
+        self.cache.with_replication(port);
+    }
+
+    /// Makes the shard load its keys from the data directory before serving, and journal its
+    /// changes afterwards.
+    pub fn with_storage(&mut self, storage: ShardStorage) {
+        self.cache.with_storage(storage);
     }
 }

@@ -52,8 +52,8 @@ impl<D: Driver> EventLoop<D> {
                 self.front.enter_proxies(self.now, |proxies, cx| proxies.abort_unfinished(cx));
                 // The limit service takes the buckets over now, not after the keys have been freed.
                 self.front.borrow().limit_port = None;
-                self.end_commit()?;
-                self.export_eviction_state();
+                self.cache.end_commit(&mut self.driver)?;
+                self.cache.export_eviction_state();
                 return Ok(());
             }
         }
@@ -72,7 +72,7 @@ impl<D: Driver> EventLoop<D> {
         } else if self.must_not_park() {
             Some(Wait::Poll)
         } else {
-            let gather = self.front.borrow().batching(self.now.mono, self.protocols.last_command);
+            let gather = self.front.borrow().batching(self.now.mono, self.cache.last_command());
             if let Some(gather) = gather {
                 self.driver.gather_events(gather);
             }
@@ -103,11 +103,7 @@ impl<D: Driver> EventLoop<D> {
         if let Some(wait) = pending_wait {
             self.driver.turn(wait, &mut self.events)?;
         }
-        if let Some(mesh) = &mut self.mesh {
-            mesh.unpark();
-        }
-        self.commit.awake();
-        self.now = self.driver.now();
+        self.now = self.cache.awake(&self.driver);
         let may_have_slept = pending_wait.is_some_and(|wait| wait != Wait::Poll);
         if may_have_slept {
             self.spin.note(self.now.mono.since(self.idle_since));
@@ -150,7 +146,7 @@ impl<D: Driver> EventLoop<D> {
     }
 
     fn has_batches(&self) -> bool {
-        self.mesh.as_ref().is_some_and(|mesh| !mesh.is_quiet() || self.front_has_batches())
+        self.cache.has_batches() || self.front_has_batches()
     }
 
     fn front_has_batches(&self) -> bool {
@@ -159,10 +155,6 @@ impl<D: Driver> EventLoop<D> {
 
     /// Announces that this shard is about to sleep. Returns `true` if work has arrived meanwhile.
     fn must_not_park(&mut self) -> bool {
-        if self.commit.must_not_park() {
-            return true;
-        }
-        let Some(mesh) = &mut self.mesh else { return false };
-        !mesh.park() || self.front_has_batches()
+        self.cache.must_not_park() || self.front_has_batches()
     }
 }

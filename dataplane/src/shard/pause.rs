@@ -56,7 +56,7 @@ pub(super) struct SharedFront<D> {
     state: RefCell<State>,
     driver: Rc<SharedDriver<Tls<D>>>,
     limiter: SharedLimiter,
-    node: Arc<[Arc<ShardHandle>]>,
+    pub(super) node: Arc<[Arc<ShardHandle>]>,
     shard: ShardId,
     partition: Partition,
     pub(super) stalls: RefCell<StallDetector>,

@@ -8,7 +8,7 @@ use driver::peer::{IncomingLink, PeerDirectory, ShardPeers};
 use driver::{ConnKey, Driver, Owner};
 use shards::link::{MemberId, Preface};
 
-use super::{Context, EventLoop};
+use super::{CacheServer, Context, ShardHost};
 use crate::channel::ring::Receiver;
 use crate::publish::Subscriber;
 
@@ -21,41 +21,36 @@ pub(super) struct Peers {
     incoming: Receiver<IncomingLink>,
 }
 
-impl<D: Driver> EventLoop<D> {
+impl CacheServer {
     /// Connects the shard to the peer port, on which other cluster nodes connect. Call this before
     /// the shard runs.
     pub fn with_peers(&mut self, ShardPeers { directory, incoming }: ShardPeers) {
         self.peers = Some(Peers { directory: directory.subscribe(), incoming });
     }
 
-    /// Connects the shard to the node's limit service. Call this before it runs.
-    pub fn with_limits(&mut self, port: crate::limits::LimitPort) {
-        self.front.borrow().limit_port = Some(port);
-    }
-
     /// Notifies the protocols and the limit service that the cluster's members may have changed.
-    pub(super) fn members_changed(&mut self) {
-        let (mut cx, protocols, front) = self.split();
+    pub(super) fn members_changed(&mut self, driver: &mut impl Driver, host: &impl ShardHost) {
+        let (mut cx, protocols) = self.split(driver);
         protocols.members_changed(&mut cx);
-        front.borrow().limit_port.iter_mut().for_each(|port| port.members_changed());
+        host.members_changed();
     }
 
     /// Refreshes the member list, and passes incoming connections from other nodes to their
     /// protocols.
     #[inline]
-    pub(super) fn take_links(&mut self) {
+    pub(super) fn take_links(&mut self, driver: &mut impl Driver, host: &impl ShardHost) {
         let Some(peers) = &mut self.peers else { return };
         if peers.directory.refresh() {
-            self.members_changed();
+            self.members_changed(driver, host);
         }
         for _ in 0..LINKS_PER_TURN {
             let Some(link) = self.peers.as_mut().and_then(|peers| peers.incoming.pop()) else {
                 return;
             };
-            let (mut cx, protocols, _) = self.split();
+            let (mut cx, protocols) = self.split(driver);
             protocols.incoming_link(&mut cx, *link);
         }
-        self.driver.waker().wake(); // more may be waiting
+        driver.waker().wake(); // more may be waiting
     }
 }
 

@@ -1,7 +1,7 @@
 //! The protocols of a shard's Redis clients, and the dispatch of events and messages to them.
 //!
 //! A new one needs a field here, a variant of [`Owner`], [`Service`] and [`Message`], and an arm in
-//! each `match`. Their work may be paused at any command. The proxies are in `front/`.
+//! each `match`. Their work may be paused at any command. The proxies are the host's.
 
 #![forbid(unsafe_code)]
 
@@ -22,10 +22,9 @@ use shards::settings::Settings;
 use shards::time::{Nanos, Now};
 use store::{Blob, BlobSource, ExportId};
 
-use super::front::{DecidedThrottle, Front, Handover};
+use super::host::{DecidedThrottle, Handover, ShardHost};
 use super::links::Parcel;
 use super::message::{AcceptedConn, CommandBatch, ReplyEnd, ReplyTo};
-use super::pause::SharedFront;
 use super::{Context, DrainScope, Outstanding, RemoteReply, ShardHandle};
 use crate::publish::Publisher;
 use crate::relay::{self, Relay};
@@ -66,14 +65,7 @@ impl Message {
     }
 }
 
-/// Setup that is specific to individual protocols.
-#[derive(Default)]
-pub struct ProtocolSetup {
-    /// Setup of the HTTP and TCP proxies, if the node runs them.
-    pub proxy: Option<proxy::Setup>,
-}
-
-/// Setup that the event loop passes to all protocols.
+/// Setup that the cache passes to all protocols.
 pub(super) struct SharedSetup<'a> {
     pub(super) handle: &'a ShardHandle,
     /// The handles of all shards of the node, indexed by shard ID.
@@ -395,12 +387,12 @@ impl Protocols {
 
     /// Does the event loop iteration's work, after all events have been delivered.
     #[inline]
-    pub(super) fn work<D: Driver, F: Driver>(
+    pub(super) fn work<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
-        front: &SharedFront<F>,
+        host: &impl ShardHost,
     ) -> io::Result<()> {
-        if self.has_only_server() { self.resp.work(cx) } else { self.work_on_all(cx, front) }
+        if self.has_only_server() { self.resp.work(cx) } else { self.work_on_all(cx, host) }
     }
 
     /// Whether the Redis server is the only protocol in use.
@@ -410,14 +402,14 @@ impl Protocols {
     }
 
     #[inline(never)]
-    fn work_on_all<D: Driver, F: Driver>(
+    fn work_on_all<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
-        front: &SharedFront<F>,
+        host: &impl ShardHost,
     ) -> io::Result<()> {
         if self.filter_client.is_active() {
-            self.run_script_groups(cx, front)?;
-            front.enter(cx.now, Front::run_deferred);
+            self.run_script_groups(cx, host)?;
+            host.run_deferred(cx.now);
         }
         if let Some(relay) = &mut self.relay {
             while let Some(conn) = relay.next_local(cx) {
@@ -437,8 +429,8 @@ impl Protocols {
             return self.resp.work(cx);
         }
         // The scripts continue in the same event loop iteration.
-        if self.run_filter_commands(cx, front)? {
-            front.enter_proxies(cx.now, |proxies, cx| proxies.run_http(cx));
+        if self.run_filter_commands(cx, host)? {
+            host.run_http(cx.now);
         }
         Ok(())
     }
@@ -447,15 +439,13 @@ impl Protocols {
     /// before the next one begins. This ends when replies have to wait, or when the Redis server has
     /// long work, of which each call would run another step.
     #[inline(never)]
-    fn run_script_groups<D: Driver, F: Driver>(
+    fn run_script_groups<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
-        front: &SharedFront<F>,
+        host: &impl ShardHost,
     ) -> io::Result<()> {
-        while front.enter_proxies(cx.now, |it, cx| it.begin_script_group(cx)) == Some(true)
-            && self.run_filter_commands(cx, front)?
-        {
-            front.enter_proxies(cx.now, |it, cx| it.http.wake().resume_requests(&mut cx.proxy));
+        while host.begin_script_group(cx.now) && self.run_filter_commands(cx, host)? {
+            host.resume_requests(cx.now);
 
             if self.resp.wait(cx.now) == Wait::Poll {
                 break;
@@ -465,22 +455,16 @@ impl Protocols {
     }
 
     /// Runs the Redis server with the commands of Lua filters. Returns whether a script can continue.
-    fn run_filter_commands<D: Driver, F: Driver>(
+    fn run_filter_commands<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
-        front: &SharedFront<F>,
+        host: &impl ShardHost,
     ) -> io::Result<bool> {
         self.filter_client.send(cx, &mut self.resp)?;
         self.resp.work(cx)?;
         self.filter_client.receive(cx, &mut self.resp);
 
-        let Some(proxies) = &mut front.borrow().proxies else { return Ok(false) };
-        let mut has_replies = false;
-        while let Some(waiter) = self.filter_client.next_waiter() {
-            proxies.http.wake().command_ended(waiter);
-            has_replies = true;
-        }
-        Ok(has_replies)
+        Ok(host.end_commands(std::iter::from_fn(|| self.filter_client.next_waiter())))
     }
 
     /// How long the protocols allow the shard to sleep.

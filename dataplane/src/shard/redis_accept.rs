@@ -7,16 +7,15 @@
 
 use std::collections::VecDeque;
 
-use driver::{Driver, Listener, Owner, Service, Socket};
-use host_info::descriptors::Supply;
+use driver::{Driver, Listener, Service, Socket};
 use shards::ids::ShardId;
 
-use super::accept::ACCEPTS_PER_TURN;
-use super::front::Proxies;
 use super::message::{AcceptedConn, Message};
-use super::pause::SharedFront;
 use super::protocols::Protocols;
-use super::{Context, shard_of_client, shortage};
+use super::{Context, ShardHost, shard_of_client};
+
+/// Maximum number of connections admitted per event loop iteration: about 150 us.
+const ACCEPTS_PER_TURN: usize = 64;
 
 /// The accepted connections of Redis clients that have not been admitted yet.
 #[derive(Default)]
@@ -43,31 +42,26 @@ impl RedisAcceptor {
 
     /// Admits up to `ACCEPTS_PER_TURN` connections.
     #[inline]
-    pub(super) fn accept_some<D: Driver, F: Driver>(
+    pub(super) fn accept_some<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         protocols: &mut Protocols,
-        front: &SharedFront<F>,
+        host: &impl ShardHost,
     ) {
         for _ in 0..self.waiting().min(ACCEPTS_PER_TURN) {
-            self.accept_next(cx, protocols, front);
+            self.accept_next(cx, protocols, host);
         }
     }
 
-    fn accept_next<D: Driver, F: Driver>(
+    fn accept_next<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         protocols: &mut Protocols,
-        front: &SharedFront<F>,
+        host: &impl ShardHost,
     ) {
         let Some((socket, listener)) = self.arrivals.pop_front() else { return };
 
-        let supply = socket.descriptor_supply();
-        if supply != Supply::Ample {
-            front.enter_proxies(cx.now, Proxies::free_descriptors);
-        }
-        let has_routes = front.borrow().proxies.as_ref().is_some_and(Proxies::has_routes);
-        if shortage::check(cx.node, Owner::Resp, supply, has_routes).is_some() {
+        if !host.admits_client(socket.descriptor_supply(), cx.now) {
             return protocols.refuse(cx, listener, socket);
         }
 

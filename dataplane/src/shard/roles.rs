@@ -12,7 +12,7 @@ use shards::time::Nanos;
 use store::journal::Position;
 
 use super::member::ShardMember;
-use super::{Context, EventLoop, Outstanding};
+use super::{CacheServer, Context, Outstanding, ShardHost};
 use crate::replication::ReplicationPort;
 use crate::replication::port::{Command, Mode, PinnedCommand, Route};
 
@@ -23,7 +23,7 @@ const COMMANDS_PER_TURN: usize = 2;
 /// wait until there are none, since the proxy's rate limit checks never stop.
 const MESH_DRAIN_TIME: Nanos = millis(50);
 
-impl<D: Driver> EventLoop<D> {
+impl CacheServer {
     /// Lets the shard take part in a replicated cache. Call this before it runs.
     pub fn with_replication(&mut self, port: ReplicationPort) {
         self.shard.failover = port.shared.failover.clone();
@@ -33,16 +33,16 @@ impl<D: Driver> EventLoop<D> {
     /// Handles replication commands at the start of an event loop iteration, after the journal is
     /// polled.
     #[inline]
-    pub(super) fn begin_replication(&mut self) {
+    pub(super) fn begin_replication(&mut self, driver: &mut impl Driver, host: &impl ShardHost) {
         let is_concerned = |it: &ShardMember| {
             it.mode != Mode::Standalone || !it.port.commands.is_empty() || it.unsettled.is_some()
         };
         if self.commit.member.as_deref().is_some_and(is_concerned) && !self.is_loading() {
-            self.follow_replication();
+            self.follow_replication(driver, host);
         }
     }
 
-    fn follow_replication(&mut self) {
+    fn follow_replication(&mut self, driver: &mut impl Driver, host: &impl ShardHost) {
         let has_journal = self.commit.has_journal();
         // During a change of the key shards, a command may be meant for the new ones.
         let budget = if self.protocols.is_rebalancing() { 0 } else { COMMANDS_PER_TURN };
@@ -76,7 +76,7 @@ impl<D: Driver> EventLoop<D> {
                         Some(member.direct(*directive, &mut self.shard, has_journal, self.now));
                 }
                 Command::ApplyAsStandby(batches, pending_shards) => {
-                    self.apply_as_standby(batches, pending_shards.as_deref());
+                    self.apply_as_standby(driver, batches, pending_shards.as_deref());
                     continue;
                 }
                 Command::ReadCatalog(result) => {
@@ -98,7 +98,7 @@ impl<D: Driver> EventLoop<D> {
                 continue;
             };
             let is_promoted = was_replica && self.shard.replica.is_none();
-            let (mut cx, protocols, _) = self.split();
+            let (mut cx, protocols) = self.split(driver);
             if is_rerouted || is_promoted {
                 // A node that served no keys has run no writes.
                 if was_serving {
@@ -107,13 +107,13 @@ impl<D: Driver> EventLoop<D> {
                 protocols.reroute(&mut cx, keeps_clients, is_planned);
             }
             if has_lost_node {
-                self.members_changed();
+                self.members_changed(driver, host);
             }
-            let (mut cx, protocols, _) = self.split();
+            let (mut cx, protocols) = self.split(driver);
             protocols.routing_changed(&mut cx);
         }
-        self.append_standby_entry();
-        let may_settle = self.may_settle();
+        self.append_standby_entry(driver);
+        let may_settle = self.may_settle(host);
         let Some(member) = &mut self.commit.member else { return };
         if may_settle {
             member.settle(&self.shard);
@@ -135,18 +135,18 @@ impl<D: Driver> EventLoop<D> {
         }
         let is_behind = member.mode == Mode::Primary && member.is_behind();
         self.commit.behind = is_behind || has_journal && self.commit.behind;
-        self.follow_slots();
+        self.follow_slots(driver);
     }
 
     /// Whether the shard has reached the requested replication mode. When stepping down as primary,
     /// that is once no client work in progress can change keys.
-    fn may_settle(&self) -> bool {
+    fn may_settle(&self, host: &impl ShardHost) -> bool {
         let fencing = self.commit.member.as_ref().filter(|member| member.mode == Mode::Fencing);
         let Some((_, since)) = fencing.and_then(|member| member.unsettled) else { return true };
         let Outstanding { busy, operations, running, locks, waiting, batches, messages, .. } =
             self.outstanding();
-        let is_mesh_drained =
-            batches + messages == 0 || self.now.mono.since(since) > MESH_DRAIN_TIME;
+        let is_mesh_drained = batches + messages + host.pending_messages() == 0
+            || self.now.mono.since(since) > MESH_DRAIN_TIME;
         is_mesh_drained && busy + operations + running + locks + waiting == 0
     }
 

@@ -45,12 +45,11 @@ impl<D: Driver> EventLoop<D> {
     /// Closes idle clients, and lets Redis clients run their commands in `scope`. While it
     /// `is_in_grace`, the drain only tells HTTP clients to reconnect.
     pub(super) fn drain_clients(&mut self, is_in_grace: bool, scope: DrainScope) {
-        let (mut cx, protocols, front) = self.split();
         if is_in_grace {
-            front.enter_proxies(cx.now, |proxies, cx| proxies.end_keep_alive(cx));
+            self.front.enter_proxies(self.now, |proxies, cx| proxies.end_keep_alive(cx));
         } else {
-            protocols.drain_redis_clients(&mut cx, scope);
-            front.enter_proxies(cx.now, |proxies, cx| proxies.drain(cx));
+            self.cache.drain_clients(&mut self.driver, scope);
+            self.front.enter_proxies(self.now, |proxies, cx| proxies.drain(cx));
         }
     }
 

@@ -12,7 +12,7 @@ use shards::slot_routing::SlotRouting;
 use shards::stripes::StripeSet;
 use shards::time::Now;
 
-use super::EventLoop;
+use super::CacheServer;
 use super::member::ShardMember;
 use crate::replication::port::{Mode, Route, SlotDirective};
 
@@ -139,10 +139,10 @@ impl ShardMember {
     }
 }
 
-impl<D: Driver> EventLoop<D> {
+impl CacheServer {
     /// Makes progress on the latest change of hash slot ownership, and reports it to the
     /// replication thread.
-    pub(super) fn follow_slots(&mut self) {
+    pub(super) fn follow_slots(&mut self, driver: &mut impl Driver) {
         let Some(member) = &self.commit.member else { return };
         let flags = member.port.flags();
         flags.used_bytes.store(self.shard.memory_used() as u64, Ordering::Relaxed);
@@ -156,7 +156,7 @@ impl<D: Driver> EventLoop<D> {
         if was_settled && member.slots.dirty.is_empty() {
             return;
         }
-        let (mut cx, protocols, _) = self.split();
+        let (mut cx, protocols) = self.split(driver);
         if !was_settled && !protocols.follow_slot_plan(&mut cx, generation, plan) {
             return;
         }

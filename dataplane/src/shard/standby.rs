@@ -15,7 +15,7 @@ use driver::Driver;
 use shards::ids::ShardId;
 use shards::multi_shard::Part;
 
-use super::{Context, EventLoop};
+use super::{CacheServer, Context};
 use crate::channel::log::Intent;
 use crate::replication::BatchIndex;
 
@@ -29,11 +29,12 @@ pub(super) struct DeferredBatches {
     pub(super) owes_entry: bool,
 }
 
-impl<D: Driver> EventLoop<D> {
+impl CacheServer {
     /// Applies `batches` as soon as no read can see a part of them. Later commands of the
     /// replication thread wait. `pending_shards` is `None` if one shard has all keys.
     pub(super) fn apply_as_standby(
         &mut self,
+        driver: &mut impl Driver,
         batches: BatchIndex,
         pending_shards: Option<&AtomicUsize>,
     ) {
@@ -41,14 +42,14 @@ impl<D: Driver> EventLoop<D> {
         if let Some(member) = &mut self.commit.member {
             member.deferred = Some(DeferredBatches { batches, owes_entry });
         }
-        let (mut cx, protocols, _) = self.split();
+        let (mut cx, protocols) = self.split(driver);
         if pending_shards.is_none() && !protocols.wait_for_all_slots() {
             cx.apply_deferred();
         }
     }
 
     /// Appends the entry for the deferred batches, if this shard owes it and the log has room.
-    pub(super) fn append_standby_entry(&mut self) {
+    pub(super) fn append_standby_entry(&mut self, driver: &impl Driver) {
         let deferred = self.commit.member.as_mut().and_then(|member| member.deferred.as_mut());
         let Some((deferred, mesh)) = deferred.zip(self.mesh.as_mut()) else { return };
         if deferred.owes_entry && mesh.log.has_room() {
@@ -58,7 +59,7 @@ impl<D: Driver> EventLoop<D> {
                 part.applies_standby_batches = true;
                 (ShardId(shard), part)
             });
-            mesh.log.append(Intent::Plain, parts, || self.driver.now());
+            mesh.log.append(Intent::Plain, parts, || driver.now());
             mesh.stats.entries.add(1);
         }
     }

@@ -93,9 +93,9 @@ pub struct UpgradeHandle {
 /// The sockets that carry the commands of Lua filters between the processes of an upgrade. The shard
 /// takes them when its phase changes.
 #[derive(Debug, Default)]
-struct FilterSockets {
-    predecessors: Vec<OwnedFd>,
-    successor: Option<OwnedFd>,
+pub struct FilterSockets {
+    pub(super) predecessors: Vec<OwnedFd>,
+    pub(super) successor: Option<OwnedFd>,
 }
 
 impl UpgradeHandle {
@@ -243,20 +243,14 @@ impl<D: Driver> EventLoop<D> {
         }
 
         let sockets = std::mem::take(&mut *self.handle.upgrade.filter_sockets());
-        let (mut cx, protocols, _) = self.split();
-        for socket in sockets.predecessors {
-            protocols.filter_client.add_predecessor(&mut cx, socket);
-        }
-        if let Some(socket) = sockets.successor {
-            protocols.filter_client.set_successor(&mut cx, socket);
-        }
+        self.cache.adopt_filter_sockets(&mut self.driver, sockets);
     }
 
     fn import_keys(&mut self) {
         let Some(port) = &mut self.upgrade.import else { return };
-        match port.step(&mut self.shard.store, self.now) {
+        match port.step(&mut self.cache.shard.store, self.now) {
             Ok(LoadStep::Loaded) => {
-                self.handle.loaded_bytes.set(self.shard.store.memory_used() as u64);
+                self.handle.loaded_bytes.set(self.cache.shard.store.memory_used() as u64);
                 self.wait = Wait::Poll;
             }
             Ok(LoadStep::Waiting) => self.wait = self.wait.at_most(POLL_INTERVAL.0),
@@ -271,13 +265,12 @@ impl<D: Driver> EventLoop<D> {
         }
         self.wait = self.wait.at_most(POLL_INTERVAL.0);
         let elapsed = self.now.mono.since(self.upgrade.since);
-        let (mut cx, protocols, _) = self.split();
         if elapsed >= REDIS_ABORT_TIMEOUT {
-            protocols.abort_redis_clients(&mut cx);
+            self.cache.abort_clients(&mut self.driver);
         } else if elapsed >= REDIS_TIMEOUT {
-            protocols.drain_redis_clients(&mut cx, DrainScope::Started);
+            self.cache.drain_clients(&mut self.driver, DrainScope::Started);
         } else if elapsed >= REDIS_GRACE {
-            protocols.drain_redis_clients(&mut cx, DrainScope::Received);
+            self.cache.drain_clients(&mut self.driver, DrainScope::Received);
         }
 
         let stage = self.upgrade.stage;
@@ -287,10 +280,11 @@ impl<D: Driver> EventLoop<D> {
             Stage::Open if elapsed >= ACCEPT_GRACE && self.waiting_clients() == 0 => Stage::Closed,
             Stage::Closed if is_everywhere && self.has_finished_commands() => Stage::Idle,
             Stage::Idle if is_everywhere => {
-                self.commit.stop_snapshots();
-                self.end_commit()?;
+                self.cache.stop_snapshots();
+                self.cache.end_commit(&mut self.driver)?;
                 let file = self.handle.upgrade.export_file.get().and_then(Weak::upgrade);
-                self.upgrade.export = file.map(|file| Box::new(KeyExport::new(&self.shard, file)));
+                self.upgrade.export =
+                    file.map(|file| Box::new(KeyExport::new(&self.cache.shard, file)));
                 Stage::Frozen
             }
             Stage::Frozen => {
@@ -304,7 +298,7 @@ impl<D: Driver> EventLoop<D> {
     }
 
     fn has_finished_commands(&mut self) -> bool {
-        if !self.node[0].clients.of(Owner::Resp).is_empty() || self.protocols.is_rebalancing() {
+        if !self.node[0].clients.of(Owner::Resp).is_empty() || self.cache.is_rebalancing() {
             return false;
         }
         let since = *self.upgrade.empty_since.get_or_insert(self.now.mono);
@@ -315,7 +309,8 @@ impl<D: Driver> EventLoop<D> {
     }
 
     fn export_keys(&mut self) {
-        match self.upgrade.export.as_mut().map_or(Ok(true), |export| export.step(&self.shard)) {
+        match self.upgrade.export.as_mut().map_or(Ok(true), |export| export.step(&self.cache.shard))
+        {
             Ok(false) => self.wait = Wait::Poll,
             outcome => {
                 self.upgrade.export = None;
@@ -325,10 +320,10 @@ impl<D: Driver> EventLoop<D> {
     }
 
     fn drop_keys(&mut self) {
-        if let Some(recorder) = self.shard.store.recorder.take() {
+        if let Some(recorder) = self.cache.shard.store.recorder.take() {
             self.upgrade.detached_recorder = Some(recorder);
         }
-        self.shard.store.flush_all();
+        self.cache.shard.store.flush_all();
     }
 
     /// Whether the old process of an upgrade still has time for its streams.

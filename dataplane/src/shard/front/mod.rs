@@ -16,7 +16,7 @@ use std::io;
 use std::sync::Arc;
 
 use driver::{Driver, Event, Gather, Wait};
-use limit::managed::{Outcome, Waiter};
+use limit::managed::Waiter;
 use shards::command::LimitChecker;
 use shards::ids::ShardId;
 use shards::time::Nanos;
@@ -24,9 +24,9 @@ use shards::time::Nanos;
 pub use proxies::ProtocolStats;
 pub(super) use proxies::{ConfiguredListeners, Proxies};
 
-use super::ShardHandle;
 use super::accept::Acceptor;
 use super::links::{FrontBatch, FrontLinks};
+use super::{DecidedThrottle, Handover, ShardHandle};
 use crate::limits::LimitPort;
 
 /// The log target of this module, which log filters and JSON logs depend on.
@@ -54,21 +54,6 @@ pub(super) struct DrainState {
     pub(super) is_draining: bool,
     /// Whether new clients of the proxies are rejected.
     pub(super) rejects_clients: bool,
-}
-
-/// The outcome of a CL.THROTTLE on a managed limit.
-pub(super) struct DecidedThrottle {
-    pub(super) id: u64,
-    pub(super) bucket: Box<[u8]>,
-    pub(super) outcome: Outcome,
-}
-
-/// What the front has left for the Redis server.
-#[derive(Default)]
-pub(super) struct Handover {
-    pub(super) throttles: Vec<DecidedThrottle>,
-    /// How much the deadlines of the Lua filters' commands are to be postponed.
-    pub(super) script_delay: Nanos,
 }
 
 /// The proxies, the acceptor and the rate limits of one shard.
