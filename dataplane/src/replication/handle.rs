@@ -20,7 +20,7 @@ use super::replica_set::ReplicaSetView;
 use super::service::Service;
 use super::standby::StandbyLink;
 use crate::publish::Publisher;
-use crate::shard::ShardHandle;
+use crate::shard::CacheHandle;
 use crate::storage::port::{JournalPort, Wake};
 
 /// Maximum number of incoming replication connections that may be queued for the replication
@@ -32,7 +32,7 @@ pub struct ReplicationSetup {
     /// The replication thread's end of the message rings to the shards.
     pub ports: ThreadPorts,
     /// The shards, with their wakers.
-    pub shards: (Arc<[Arc<ShardHandle>]>, Vec<Waker>),
+    pub shards: (Arc<[Arc<CacheHandle>]>, Vec<Waker>),
     /// The node's settings.
     pub settings: Publisher<Settings>,
     /// The members of the cluster.

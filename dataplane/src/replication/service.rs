@@ -34,7 +34,7 @@ use super::spreading::KeySpreading;
 use super::standby::{Standby, StandbyLink};
 use super::stores::Stores;
 use crate::publish::{Publisher, Subscriber};
-use crate::shard::{RunState, ShardHandle};
+use crate::shard::{CacheHandle, RunState};
 use crate::storage::port::JournalPort;
 
 /// Maximum sleep of the replication thread while the cache is replicated, and its housekeeping
@@ -56,7 +56,7 @@ pub(super) struct Service {
     session: Option<Session>,
     standby_link: Arc<StandbyLink>,
     mailbox: Arc<Mutex<Mailbox>>,
-    shards: Arc<[Arc<ShardHandle>]>,
+    shards: Arc<[Arc<CacheHandle>]>,
     settings: Subscriber<Settings>,
     settings_publisher: Publisher<Settings>,
     directory: Subscriber<PeerDirectory>,

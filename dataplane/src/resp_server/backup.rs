@@ -18,7 +18,7 @@ use shards::session::Session;
 use super::RespServer;
 use super::conn::Conn;
 use super::output::pubsub::number_of;
-use crate::shard::{Context, ShardHandle};
+use crate::shard::{CacheHandle, Context};
 
 /// Sockets through which the node reads its own keys to write the RDB file (`dbfilename`), until
 /// shard 0 adopts them as clients.
@@ -31,7 +31,7 @@ impl BackupSockets {
     }
 }
 
-impl ShardHandle {
+impl CacheHandle {
     /// Opens an authenticated Redis connection to the node. Valid on the first shard's handle.
     ///
     /// # Errors

@@ -21,7 +21,7 @@ use super::RespServer;
 use super::budget_hold::Hold;
 use super::conn::{Conn, Gate, Reason};
 use super::cross_shard::in_flight::CrossShard;
-use crate::shard::{Context, ShardHandle};
+use crate::shard::{CacheHandle, Context};
 
 /// Smaller clients are never closed. They only have an ordinary request or reply under way.
 const MIN_EVICTED_BYTES: usize = 4 << 10;
@@ -63,7 +63,7 @@ impl PublishedUsage {
     }
 
     /// The memory of the clients of all shards, as the budget counts it.
-    pub(crate) fn of_node(node: &[Arc<ShardHandle>]) -> usize {
+    pub(crate) fn of_node(node: &[Arc<CacheHandle>]) -> usize {
         ClientBudget::default().usage(OtherShards::sum(node.iter()))
     }
 }
@@ -462,7 +462,7 @@ impl OtherShards {
         Self::sum(cx.node[..own].iter().chain(&cx.node[own + 1..]))
     }
 
-    fn sum<'a>(shards: impl Iterator<Item = &'a Arc<ShardHandle>>) -> Self {
+    fn sum<'a>(shards: impl Iterator<Item = &'a Arc<CacheHandle>>) -> Self {
         let mut others = Self::default();
 
         for handle in shards {
@@ -760,7 +760,7 @@ mod tests {
 
     #[test]
     fn the_readers_of_one_stored_value_do_not_add_to_the_memory_of_the_node() {
-        let node = [Arc::<ShardHandle>::default(), Arc::default()];
+        let node = [Arc::<CacheHandle>::default(), Arc::default()];
         for shard in &node {
             let mut budget = budget(2);
             budget.charge(key(0), Charge { referenced: 5_000, ..evictable(5_010) });
@@ -768,7 +768,7 @@ mod tests {
             shard.loop_stats.pending_output_bytes.set(5_000);
         }
 
-        assert_eq!(ShardHandle::redis_client_bytes(&node), 20);
+        assert_eq!(CacheHandle::redis_client_bytes(&node), 20);
     }
 
     #[test]

@@ -24,8 +24,7 @@ use shards::time::Nanos;
 
 use super::addresses::NewAddresses;
 use super::dispatch::{Arrival, Dispatcher};
-use super::front::{ConfiguredListeners, FrontContext, Proxies};
-use super::links::FrontMessage;
+use super::front::{ConfiguredListeners, FrontContext, FrontMessage, Proxies};
 use super::message::AcceptedConn;
 use super::proxy_headers::{AwaitedHeaders, Outcome};
 use super::rotation::Rotation;

@@ -14,7 +14,7 @@ use shards::settings::{BindAddress, Settings};
 
 /// Listening sockets opened by `CONFIG SET bind`, until shard 0 takes them.
 #[derive(Debug, Default)]
-pub(crate) struct NewAddresses(Mutex<Sockets>);
+pub struct NewAddresses(Mutex<Sockets>);
 
 #[derive(Debug, Default)]
 struct Sockets {
@@ -75,7 +75,7 @@ impl NewAddresses {
     }
 
     /// Takes the new socket for `ip`, if there is one.
-    pub(super) fn take(&self, ip: IpAddr) -> Option<TcpListener> {
+    pub fn take(&self, ip: IpAddr) -> Option<TcpListener> {
         let mut sockets = self.sockets();
         let place = sockets.new.iter().position(|(there, _)| *there == ip)?;
         Some(sockets.new.swap_remove(place).1)
@@ -83,13 +83,13 @@ impl NewAddresses {
 
     /// Whether `ip` is an optional address (prefixed with `-`) that the last `CONFIG SET bind`
     /// could not bind. That command has already replied, so the address must not be retried.
-    pub(super) fn is_skipped(&self, ip: IpAddr) -> bool {
+    pub fn is_skipped(&self, ip: IpAddr) -> bool {
         self.sockets().skipped.contains(&ip)
     }
 
     /// Records the addresses on which shard 0 accepts, and closes the sockets that it has not
     /// taken.
-    pub(super) fn set_open(&self, open: Vec<IpAddr>) {
+    pub fn set_open(&self, open: Vec<IpAddr>) {
         let mut sockets = self.sockets();
         sockets.new.clear();
         sockets.open = open;

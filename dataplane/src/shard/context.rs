@@ -14,7 +14,7 @@ use shards::settings::Settings;
 use shards::time::{Nanos, Now};
 use store::NextTick;
 
-use super::ShardHandle;
+use super::CacheHandle;
 use super::commit::Commit;
 use super::departures::Departures;
 use super::drain::DrainingSockets;
@@ -41,7 +41,7 @@ pub struct Context<'a, D> {
     pub mesh: Option<&'a mut Mesh>,
     /// The handles of all shards, by ID. The first also holds node-wide state, such as client
     /// counts.
-    pub node: &'a [Arc<ShardHandle>],
+    pub node: &'a [Arc<CacheHandle>],
     /// When this event loop iteration began, or last took commands from another shard.
     pub now: Now,
     pub(super) registry: &'a mut ConnRegistry,
@@ -154,7 +154,7 @@ impl<D: Driver> Context<'_, D> {
 pub(crate) struct RequestParts<'a, D> {
     pub(crate) driver: &'a D,
     pub(crate) shard: &'a mut Shard,
-    pub(crate) node: &'a [Arc<ShardHandle>],
+    pub(crate) node: &'a [Arc<CacheHandle>],
     pub(crate) mesh: Option<&'a mut Mesh>,
     pub(crate) now: Now,
 }

@@ -12,7 +12,7 @@ use shards::ids::DbId;
 use store::tap::{TapBatch, TapPoll, TapProtocol};
 
 use super::verification::{self, VerifyError};
-use super::{CacheServer, ShardHandle, ShardHost};
+use super::{CacheHandle, CacheServer, ShardHost};
 
 /// Age at which a shard ignores an inspection request from the control plane, so that it does not
 /// consume `corelane tap` events for a caller that has stopped waiting.
@@ -72,7 +72,7 @@ fn ask_within<Q: Send, R: Send>(
     mailbox.ask(form, || waker.wake(), pause).filter(|form| form.deadline == deadline)?.response
 }
 
-impl ShardHandle {
+impl CacheHandle {
     /// Fetches the shard's new events for a `corelane tap` session, blocking until the shard
     /// responds. Returns `None` if the shard is stalled; it then keeps its events for the next
     /// poll.

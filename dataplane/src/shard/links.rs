@@ -14,7 +14,6 @@
 #![forbid(unsafe_code)]
 
 mod delay;
-mod front;
 mod log;
 mod positions;
 #[cfg(test)]
@@ -37,8 +36,8 @@ use crate::channel::ready::{IndexSet, ReadyFlag, ReadySet};
 use crate::channel::ring::{Either, ItemReceiver, ItemSender, item_ring};
 use crate::resp_server::GuardObserver;
 
-pub use delay::{DelayLine, Delivery};
-pub(super) use front::{FrontBatch, FrontLinks, FrontMessage};
+pub use super::endpoint::{DelayLine, MeshEndpoint};
+pub use delay::{CommandDelayLine, Delivery};
 pub use log::OperationLog;
 
 /// Maximum batches that one shard has in flight to another.
@@ -84,14 +83,16 @@ fn link_ring(batches: usize) -> (ItemSender<RingItem>, ItemReceiver<RingItem>) {
 
 /// The handle for waking another shard.
 #[derive(Clone)]
-struct Wakeup {
-    notifier: Notifier,
+pub struct Wakeup {
+    /// The doorbell of the shard.
+    pub notifier: Notifier,
     waker: Arc<OnceLock<Waker>>,
 }
 
 impl Wakeup {
     /// Wakes the shard if it sleeps.
-    fn ring(&self, stats: &ShardLinkStats, wake: &mut dyn FnMut(&Waker)) {
+    #[inline]
+    pub fn ring(&self, stats: &ShardLinkStats, wake: &mut dyn FnMut(&Waker)) {
         if !fault::is_active("doorbell_not_rung") && self.notifier.needs_wakeup() {
             stats.doorbells.add(1);
             if let Some(waker) = self.waker.get() {
@@ -209,13 +210,11 @@ pub struct Mesh {
 }
 
 /// One shard's ends of the channels to all other shards, before the shard's thread has started.
-pub struct MeshEndpoint {
+pub struct CommandEndpoint {
     me: ShardId,
     batches: usize,
     rings: Vec<Option<Pair>>,
     with_input: ReadySet,
-    /// The links of the shard's front, until its event loop takes them.
-    pub(super) front: Option<FrontLinks>,
     log: OperationLog,
     parker: Parker,
     /// The doorbell of this shard itself.
@@ -225,13 +224,13 @@ pub struct MeshEndpoint {
     pub stats: Arc<ShardLinkStats>,
 }
 
-impl std::fmt::Debug for MeshEndpoint {
+impl std::fmt::Debug for CommandEndpoint {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "MeshEndpoint(shard {} of {})", self.me.0, self.rings.len())
+        write!(f, "CommandEndpoint(shard {} of {})", self.me.0, self.rings.len())
     }
 }
 
-impl MeshEndpoint {
+impl CommandEndpoint {
     /// Creates the channel endpoints that connect every pair of shards, one endpoint per shard.
     /// `batches` is the maximum number of command batches in flight from one shard to another,
     /// normally [`BATCHES_PER_LINK`].
@@ -274,7 +273,6 @@ impl MeshEndpoint {
         };
         let pairs: Vec<_> = (0..count).map(pairs_of).collect();
         let stats: Vec<Arc<ShardLinkStats>> = (0..count).map(|_| Arc::default()).collect();
-        let mut fronts = FrontLinks::between(&wakeups, &stats, batches).into_iter();
 
         bells
             .into_iter()
@@ -287,7 +285,6 @@ impl MeshEndpoint {
                 batches,
                 rings,
                 with_input,
-                front: fronts.next(),
                 log,
                 parker,
                 notifier,
@@ -296,12 +293,17 @@ impl MeshEndpoint {
             })
             .collect()
     }
+
+    /// The handle with which other shards wake this one.
+    pub fn wakeup(&self) -> Wakeup {
+        Wakeup { notifier: self.notifier.clone(), waker: self.waker.clone() }
+    }
 }
 
 impl Mesh {
     /// Activates an endpoint. Must be called on the thread of the shard that owns `blobs`.
-    pub fn new(endpoint: MeshEndpoint, blobs: BlobSource) -> Self {
-        let MeshEndpoint { me, batches, rings, with_input, log, parker, waker, stats, .. } =
+    pub fn new(endpoint: CommandEndpoint, blobs: BlobSource) -> Self {
+        let CommandEndpoint { me, batches, rings, with_input, log, parker, waker, stats, .. } =
             endpoint;
         let with_output = IndexSet::new(rings.len());
         let (exports, releases) = (BlobExports::new(me), Rc::default());

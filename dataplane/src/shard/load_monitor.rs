@@ -17,7 +17,7 @@ use store::stats::ShardStats;
 
 use super::key_shards::PendingChange;
 use super::scaler::{Bounds, Level, Load, Scaler, WINDOW};
-use super::{Context, PortFallback, ShardHandle};
+use super::{CacheHandle, Context, PortFallback};
 
 /// The shortest period over which shard load is measured. It lets a trial increase of the number of
 /// active shards be reverted early if throughput drops.
@@ -70,7 +70,7 @@ struct IdleSample {
 impl LoadMonitor {
     /// Publishes the initial number of shards that own keys and serve Redis connections, and
     /// creates the load monitor. Returns `None` if those numbers can never change.
-    pub(super) fn start(shard: &Shard, node: &[Arc<ShardHandle>], now: Nanos) -> Option<Box<Self>> {
+    pub(super) fn start(shard: &Shard, node: &[Arc<CacheHandle>], now: Nanos) -> Option<Box<Self>> {
         shard.stats.key_shards.set((shard.id.0 < shard.partition.key_shards()).into());
         let scaler = Scaler::new(bounds(shard, false, now));
         let is_first = shard.id == ShardId(0);
@@ -133,7 +133,7 @@ impl LoadMonitor {
     pub(super) fn end_turn(
         &mut self,
         shard: &Shard,
-        node: &[Arc<ShardHandle>],
+        node: &[Arc<CacheHandle>],
         driver: &impl Driver,
         now: Nanos,
     ) {
@@ -165,7 +165,7 @@ impl LoadMonitor {
     }
 
     /// Whether the connections are still on their way to the shards of a trial.
-    fn is_settling(&mut self, node: &[Arc<ShardHandle>], now: Nanos) -> bool {
+    fn is_settling(&mut self, node: &[Arc<CacheHandle>], now: Nanos) -> bool {
         let moves = node.iter().map(|shard| shard.shard_stats.moved_connections.get()).sum();
         let new_moves = u64::saturating_sub(moves, std::mem::replace(&mut self.moves, moves));
         new_moves >= MANY_MOVES && now < self.settles_until && self.scaler.harmful_rate().is_some()
@@ -183,7 +183,7 @@ impl LoadMonitor {
         Some(after.idle.since(before.idle).0 as f64 / now.since(before.at).0.max(1) as f64)
     }
 
-    fn is_window_over(&self, node: &[Arc<ShardHandle>], now: Nanos) -> bool {
+    fn is_window_over(&self, node: &[Arc<CacheHandle>], now: Nanos) -> bool {
         let elapsed = now.since(self.window.start);
         let is_below = |rate: f64| {
             let commands = Counts::read(node).commands.saturating_sub(self.window.counts.commands);
@@ -215,7 +215,7 @@ impl LoadMonitor {
     }
 
     #[inline]
-    fn place_connections(&self, node: &[Arc<ShardHandle>]) {
+    fn place_connections(&self, node: &[Arc<CacheHandle>]) {
         let count = self.scaler.level().connection_shards;
         if node[0].placement.connection_shards() != count {
             node[0].placement.connection_shards.store(count, Ordering::Relaxed);
@@ -260,7 +260,7 @@ struct Counts {
 }
 
 impl Counts {
-    fn read(node: &[Arc<ShardHandle>]) -> Self {
+    fn read(node: &[Arc<CacheHandle>]) -> Self {
         let sum = |count: fn(&ShardStats) -> u64| {
             node.iter().map(|it| count(&it.shard_stats)).sum::<u64>()
         };
@@ -281,7 +281,7 @@ struct Window {
 
 impl Window {
     /// Returns the shards' load since the measurement period began, and begins the next period.
-    fn finish(&mut self, node: &[Arc<ShardHandle>], now: Nanos) -> Load {
+    fn finish(&mut self, node: &[Arc<CacheHandle>], now: Nanos) -> Load {
         let elapsed_ns = now.since(std::mem::replace(&mut self.start, now)).0.max(1) as f64;
         let counts = Counts::read(node);
         let before = std::mem::replace(&mut self.counts, counts);

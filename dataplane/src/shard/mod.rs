@@ -15,6 +15,7 @@
 
 mod accept;
 mod addresses;
+mod cache_handle;
 mod cache_host;
 mod cache_turn;
 mod commit;
@@ -22,6 +23,7 @@ mod context;
 mod departures;
 mod dispatch;
 mod drain;
+mod endpoint;
 mod eviction_state;
 mod front;
 mod handle;
@@ -57,6 +59,7 @@ pub mod stalls;
 mod standby;
 mod turn;
 mod upgrade;
+mod upgrade_handle;
 mod verification;
 mod verifier;
 
@@ -76,7 +79,8 @@ use shards::settings::Settings;
 use shards::time::{Nanos, Now};
 use store::Store;
 
-pub(crate) use addresses::NewAddresses;
+pub use addresses::NewAddresses;
+pub use cache_handle::{CacheHandle, RunState};
 pub use cache_turn::{CacheTurn, LoopState, TurnStart};
 pub(crate) use commit::SendOutcome;
 pub use commit::ShardStorage;
@@ -86,7 +90,7 @@ pub use drain::DrainScope;
 pub(crate) use drain::{LastOutput, READER_TIMEOUT, ReceivedInput};
 pub use eviction_state::EvictionStateHandle;
 pub use front::ProtocolStats;
-pub use handle::{RunState, ShardHandle};
+pub use handle::ShardHandle;
 pub use host::{DecidedThrottle, Handover, ShardHost};
 pub use inline_storage::{InlineJournal, InlineShards, InlineStorage, StartError};
 pub use memory_pressure::{MemoryLimits, MemoryPressure};
@@ -98,7 +102,7 @@ pub(crate) use rebalance::{
 };
 pub use runner::ShardRunner;
 pub use server::{CacheServer, CacheSetup};
-pub use upgrade::{FilterSockets, UpgradeHandle, UpgradePhase};
+pub use upgrade_handle::{FilterSockets, Stage, UpgradeHandle, UpgradePhase};
 pub use verification::VerifyError;
 pub use verifier::Verifier;
 
@@ -106,8 +110,8 @@ use crate::limits::LimitPort;
 use crate::publish::Publisher;
 use crate::replication::ReplicationPort;
 use accept::Acceptor;
+use endpoint::MeshEndpoint;
 use front::{Front, Proxies};
-use links::MeshEndpoint;
 use pause::SharedFront;
 use spin::Spin;
 
@@ -177,18 +181,18 @@ impl<D: Driver> EventLoop<D> {
     }
 
     /// Like [`Self::new`], with a store into which this thread has already loaded keys, if any.
-    fn with_store(driver: D, mut setup: Setup, store: Option<Store>) -> io::Result<Self> {
+    fn with_store(driver: D, setup: Setup, store: Option<Store>) -> io::Result<Self> {
         let handle = setup.control;
         let mut driver = Pausable::new(Tls::new(driver, handle.tls_stats.clone()));
         let now = driver.now();
         let stats = handle.loop_stats.clone();
 
-        let front_links = setup.mesh.as_mut().and_then(|endpoint| endpoint.front.take());
+        let (mesh, front_links) = setup.mesh.map(|ends| (ends.commands, ends.front)).unzip();
         let cache_setup = CacheSetup {
-            mesh: setup.mesh,
+            mesh,
             budget: setup.budget,
-            node: setup.node.clone(),
-            handle: handle.clone(),
+            node: ShardHandle::caches(&setup.node),
+            handle: handle.cache.clone(),
             settings: setup.settings,
             seed: setup.seed,
             node_info: setup.node_info,

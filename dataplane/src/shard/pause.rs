@@ -29,11 +29,9 @@ use shards::quota;
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
 
-use super::ShardHandle;
-use super::front::{Front, FrontContext, Proxies};
-use super::links::FrontLinks;
+use super::front::{Front, FrontContext, FrontLinks, Proxies};
 use super::stalls::{Polled, StallDetector, TurnPhase};
-use crate::resp_server::PublishedUsage;
+use super::{CacheHandle, ShardHandle};
 
 /// Input of Redis clients that may wait for a paused command. Beyond it, the command is no longer
 /// paused.
@@ -57,6 +55,7 @@ pub(super) struct SharedFront<D> {
     driver: Rc<SharedDriver<Tls<D>>>,
     limiter: SharedLimiter,
     pub(super) node: Arc<[Arc<ShardHandle>]>,
+    caches: Arc<[Arc<CacheHandle>]>,
     shard: ShardId,
     partition: Partition,
     pub(super) stalls: RefCell<StallDetector>,
@@ -98,6 +97,7 @@ impl<D: Driver> SharedFront<D> {
             state: RefCell::new(state),
             driver,
             limiter: shard.limiter.clone(),
+            caches: ShardHandle::caches(&node),
             node,
             shard: shard.id,
             partition: shard.partition.spread(),
@@ -214,8 +214,9 @@ impl<D: Driver> SharedFront<D> {
     /// The current limit of the backlog. This reads a gauge of each shard.
     fn max_backlog_bytes(&self) -> usize {
         let budget = self.node[0].memory_pressure.client_limit(self.client_budget.get() as u64);
+        let used = CacheHandle::budgeted_client_bytes(&self.caches);
 
-        backlog_limit(budget as usize, PublishedUsage::of_node(&self.node), self.node.len())
+        backlog_limit(budget as usize, used, self.node.len())
     }
 
     /// Runs one round of the front, and returns how long that took.

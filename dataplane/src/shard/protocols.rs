@@ -25,7 +25,7 @@ use store::{Blob, BlobSource, ExportId};
 use super::host::{DecidedThrottle, Handover, ShardHost};
 use super::links::Parcel;
 use super::message::{AcceptedConn, CommandBatch, ReplyEnd, ReplyTo};
-use super::{Context, DrainScope, Outstanding, RemoteReply, ShardHandle};
+use super::{CacheHandle, Context, DrainScope, Outstanding, RemoteReply};
 use crate::publish::Publisher;
 use crate::relay::{self, Relay};
 use crate::resp_proxy::{FilterClient, RespProxy};
@@ -67,9 +67,9 @@ impl Message {
 
 /// Setup that the cache passes to all protocols.
 pub(super) struct SharedSetup<'a> {
-    pub(super) handle: &'a ShardHandle,
+    pub(super) handle: &'a CacheHandle,
     /// The handles of all shards of the node, indexed by shard ID.
-    pub(super) node: &'a [Arc<ShardHandle>],
+    pub(super) node: &'a [Arc<CacheHandle>],
     /// The ID of this shard, in a node with several.
     pub(super) shard: Option<ShardId>,
     pub(super) settings: Publisher<Settings>,

@@ -21,24 +21,24 @@ use super::context::ShardSettings;
 use super::departures::Departures;
 use super::drain::DrainingSockets;
 use super::eviction_state::StateTransfer;
-use super::links::{Mesh, MeshEndpoint};
+use super::links::{CommandEndpoint, Mesh};
 use super::load_monitor::LoadMonitor;
 use super::peers::Peers;
 use super::protocols::{Protocols, SharedSetup};
 use super::redis_accept::RedisAcceptor;
-use super::{Context, DrainScope, FilterSockets, ShardHandle};
+use super::{CacheHandle, Context, DrainScope, FilterSockets};
 use crate::publish::Publisher;
 
 /// The dependencies of a [`CacheServer`].
 pub struct CacheSetup {
     /// The channels to the node's other shards, if there are any.
-    pub mesh: Option<MeshEndpoint>,
+    pub mesh: Option<CommandEndpoint>,
     /// The memory budget shared by the node's shards.
     pub budget: Arc<MemoryBudget>,
     /// The handles of all shards of the node, indexed by shard ID.
-    pub node: Arc<[Arc<ShardHandle>]>,
+    pub node: Arc<[Arc<CacheHandle>]>,
     /// This shard's handle.
-    pub handle: Arc<ShardHandle>,
+    pub handle: Arc<CacheHandle>,
     /// Settings of the node.
     pub settings: Publisher<Settings>,
     /// The seed of the shard's hash functions and random sampling.
@@ -60,14 +60,14 @@ pub struct CacheServer {
     departures: Departures,
     pub(super) draining_sockets: DrainingSockets,
     settings: ShardSettings,
-    pub(super) node: Arc<[Arc<ShardHandle>]>,
+    pub(super) node: Arc<[Arc<CacheHandle>]>,
     pub(super) protocols: Protocols,
     pub(super) redis_acceptor: RedisAcceptor,
     /// The load monitor; `None` if keys and connections never move between shards.
     pub(super) load_monitor: Option<Box<LoadMonitor>>,
     pub(super) commit: Commit,
     pub(super) peers: Option<Peers>,
-    pub(super) handle: Arc<ShardHandle>,
+    pub(super) handle: Arc<CacheHandle>,
     pub(super) stats: Arc<LoopStats>,
     pub(super) eviction_state: Option<Box<StateTransfer>>,
     pub(super) now: Now,

@@ -8,11 +8,7 @@
 
 #![forbid(unsafe_code)]
 
-use std::fs::File;
 use std::io;
-use std::os::fd::OwnedFd;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 use driver::{Driver, Wait};
 use driver::{Owner, Service};
@@ -20,7 +16,7 @@ use replication::millis;
 use shards::time::Nanos;
 use store::journal::Recorder;
 
-use super::{DrainScope, EventLoop, Outstanding};
+use super::{DrainScope, EventLoop, Outstanding, Stage, UpgradePhase};
 use crate::storage::loading::{LoadPort, LoadStep};
 use crate::storage::transfer::KeyExport;
 
@@ -44,112 +40,6 @@ pub(super) const KEEP_ALIVE_GRACE: Nanos = millis(2_000);
 /// How often a process that only stays for its streams looks for other connections to close.
 const SWEEP_INTERVAL: Nanos = Nanos::SECOND;
 const POLL_INTERVAL: Nanos = Nanos::MILLISECOND;
-
-/// The phase of an upgrade that a shard must follow.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum UpgradePhase {
-    /// No upgrade is in progress.
-    #[default]
-    Serve,
-    /// The new process of a hot upgrade is starting, and accepts no connections yet.
-    Standby,
-    /// The old process closes its Redis clients, and passes its last key changes to the new
-    /// process. It keeps serving proxy traffic.
-    ReleaseCache,
-    /// The journal is closed, and the old process frees the memory of its keys.
-    DropKeys,
-    /// The new process serves. The old one accepts no connection and drains.
-    Retire,
-}
-
-/// A shard's progress in handing its keys over to the new process of a hot upgrade
-/// ([`UpgradePhase::ReleaseCache`]).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-enum Stage {
-    #[default]
-    Open,
-    /// The shard admits no Redis client.
-    Closed,
-    /// The node has no Redis client, and none of this shard's commands is in progress.
-    Idle,
-    /// The shard's store no longer changes.
-    Frozen,
-}
-
-/// The state of a hot upgrade that a shard shares with the control plane.
-#[derive(Debug, Default)]
-pub struct UpgradeHandle {
-    phase: AtomicU8,
-    stage: AtomicU8,
-    export_file: OnceLock<Weak<File>>,
-    released: OnceLock<io::Result<()>>,
-    /// How long the old process serves its streams, in nanoseconds.
-    stream_timeout: AtomicU64,
-    /// Whether a script was running when the shard last reported its gauges.
-    pub runs_script: AtomicBool,
-    filter_sockets: Mutex<FilterSockets>,
-}
-
-/// The sockets that carry the commands of Lua filters between the processes of an upgrade. The shard
-/// takes them when its phase changes.
-#[derive(Debug, Default)]
-pub struct FilterSockets {
-    pub(super) predecessors: Vec<OwnedFd>,
-    pub(super) successor: Option<OwnedFd>,
-}
-
-impl UpgradeHandle {
-    /// Sets the upgrade phase. The caller wakes the shard.
-    pub fn set_phase(&self, phase: UpgradePhase) {
-        self.phase.store(phase as u8, Ordering::Release);
-    }
-
-    /// Lets responses that have begun, tunnels and TCP connections go on for `timeout` from the start
-    /// of [`UpgradePhase::Retire`], even beyond the drain deadline.
-    pub fn keep_streams(&self, timeout: Nanos) {
-        self.stream_timeout.store(timeout.0, Ordering::Release);
-    }
-
-    /// The current upgrade phase.
-    #[inline]
-    pub fn phase(&self) -> UpgradePhase {
-        match self.phase.load(Ordering::Acquire) {
-            0 => UpgradePhase::Serve,
-            1 => UpgradePhase::Standby,
-            2 => UpgradePhase::ReleaseCache,
-            3 => UpgradePhase::DropKeys,
-            _ => UpgradePhase::Retire,
-        }
-    }
-
-    /// Makes the shard write its keys to `file` when it hands the cache over to the new process of
-    /// an upgrade.
-    pub fn export_keys_to(&self, file: &Arc<File>) {
-        self.export_file.get_or_init(|| Arc::downgrade(file));
-    }
-
-    /// Makes the shard run the commands that the previous process's Lua filters send over `socket`.
-    /// Call this before [`UpgradePhase::Serve`].
-    pub fn serve_filters_of(&self, socket: OwnedFd) {
-        self.filter_sockets().predecessors.push(socket);
-    }
-
-    /// Makes the shard send the commands of its Lua filters over `socket` to the new process. Call
-    /// this before [`UpgradePhase::Retire`].
-    pub fn send_filters_to(&self, socket: OwnedFd) {
-        self.filter_sockets().successor = Some(socket);
-    }
-
-    fn filter_sockets(&self) -> MutexGuard<'_, FilterSockets> {
-        self.filter_sockets.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// The result of handing the shard's keys over to the new process
-    /// ([`UpgradePhase::ReleaseCache`]); `None` until that has finished.
-    pub fn released(&self) -> Option<&io::Result<()>> {
-        self.released.get()
-    }
-}
 
 /// The state of a hot upgrade that is private to one shard's thread.
 #[derive(Default)]
@@ -242,7 +132,7 @@ impl<D: Driver> EventLoop<D> {
             return;
         }
 
-        let sockets = std::mem::take(&mut *self.handle.upgrade.filter_sockets());
+        let sockets = self.handle.upgrade.take_filter_sockets();
         self.cache.adopt_filter_sockets(&mut self.driver, sockets);
     }
 
@@ -274,15 +164,14 @@ impl<D: Driver> EventLoop<D> {
         }
 
         let stage = self.upgrade.stage;
-        let is_everywhere =
-            self.node.iter().all(|it| it.upgrade.stage.load(Ordering::Acquire) >= stage as u8);
+        let is_everywhere = self.node.iter().all(|it| it.upgrade.has_reached(stage));
         self.upgrade.stage = match stage {
             Stage::Open if elapsed >= ACCEPT_GRACE && self.waiting_clients() == 0 => Stage::Closed,
             Stage::Closed if is_everywhere && self.has_finished_commands() => Stage::Idle,
             Stage::Idle if is_everywhere => {
                 self.cache.stop_snapshots();
                 self.cache.end_commit(&mut self.driver)?;
-                let file = self.handle.upgrade.export_file.get().and_then(Weak::upgrade);
+                let file = self.handle.upgrade.export_file();
                 self.upgrade.export =
                     file.map(|file| Box::new(KeyExport::new(&self.cache.shard, file)));
                 Stage::Frozen
@@ -293,7 +182,7 @@ impl<D: Driver> EventLoop<D> {
             }
             _ => stage,
         };
-        self.handle.upgrade.stage.store(self.upgrade.stage as u8, Ordering::Release);
+        self.handle.upgrade.set_stage(self.upgrade.stage);
         Ok(())
     }
 
@@ -314,7 +203,7 @@ impl<D: Driver> EventLoop<D> {
             Ok(false) => self.wait = Wait::Poll,
             outcome => {
                 self.upgrade.export = None;
-                self.handle.upgrade.released.get_or_init(|| outcome.map(drop));
+                self.handle.upgrade.set_released(outcome.map(drop));
             }
         }
     }
@@ -328,7 +217,7 @@ impl<D: Driver> EventLoop<D> {
 
     /// Whether the old process of an upgrade still has time for its streams.
     pub(super) fn keeps_streams(&self) -> bool {
-        let timeout = Nanos(self.handle.upgrade.stream_timeout.load(Ordering::Acquire));
+        let timeout = self.handle.upgrade.stream_timeout();
         self.upgrade.is_retiring() && self.now.mono < self.upgrade.since.after(timeout)
     }
 

@@ -15,7 +15,7 @@ use store::DumpChunk;
 use store::journal::SlotRange;
 use store::rdb::{Envelope, RdbError, RdbReader};
 
-use super::ShardHandle;
+use super::CacheHandle;
 use super::verification::{MarkedChunk, Request, Response, VerifyError};
 
 /// How long a copy may lag behind the primary.
@@ -32,7 +32,7 @@ pub struct Verifier<'a> {
     /// The ID that all copies use for this verification.
     pub id: u64,
     /// The node's shards.
-    pub shards: &'a [Arc<ShardHandle>],
+    pub shards: &'a [Arc<CacheHandle>],
     /// The wakers of `shards`.
     pub wakers: &'a [Waker],
 }

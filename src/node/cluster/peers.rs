@@ -134,6 +134,7 @@ impl DataPlane for ClusterBridge {
 
     fn verify_keys(&self, request: CopyRequest) -> Result<CopyDigests, CopyError> {
         let (shards, wakers) = &self.shards;
+        let shards = &ShardHandle::caches(shards);
         let digests = super::verify::run(Verifier { id: request.id, shards, wakers }, request.step);
         digests.map_err(|error| match error.changed_slot() {
             Some(slot) => CopyError::LargeValueChanged(slot),

@@ -11,6 +11,7 @@ use dataplane::replication::{
     CHECKPOINT_FILE, Replication, ReplicationSetup, ReplicationStatus, ThreadPorts,
     read_checkpoint, write_checkpoint,
 };
+use dataplane::shard::ShardHandle;
 use documents::configuration::ConfigState;
 use documents::resources::model::Keyspace;
 use driver::peer::PeerDirectory;
@@ -162,7 +163,7 @@ pub(crate) fn set_up(
 ) -> Result<Arc<Replication>, String> {
     Ok(Arc::new(Replication::new(ReplicationSetup {
         ports,
-        shards: (shards.handles.clone(), shards.wakers.clone()),
+        shards: (ShardHandle::caches(&shards.handles), shards.wakers.clone()),
         settings: shards.settings.clone(),
         directory,
         data_dir: storage.path.clone().unwrap_or_default(), // every node of a cluster has one

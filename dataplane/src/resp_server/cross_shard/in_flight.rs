@@ -34,7 +34,7 @@ use crate::resp_server::execute::batch::Fault;
 use crate::resp_server::replica::queue::ReadQueues;
 use crate::shard::links::Mesh;
 use crate::shard::message::{CommandBatch, Message};
-use crate::shard::{Outstanding, ShardHandle};
+use crate::shard::{CacheHandle, Outstanding};
 
 /// The locks, operations and queues through which a shard cooperates with other shards.
 pub(in crate::resp_server) struct CrossShard {
@@ -205,7 +205,7 @@ impl CrossShard {
     /// The caller must push at least one command, since an empty group never completes.
     pub(in crate::resp_server) fn begin_operation(
         &mut self,
-        (shard, node): (&Shard, &[Arc<ShardHandle>]),
+        (shard, node): (&Shard, &[Arc<CacheHandle>]),
         session: &Session,
         writes: bool,
         now: Now,

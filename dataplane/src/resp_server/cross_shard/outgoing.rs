@@ -21,7 +21,7 @@ use store::lock_table::OpId;
 
 use super::long_scripts::AwaitedBlocker;
 use crate::channel::log::Intent;
-use crate::shard::ShardHandle;
+use crate::shard::CacheHandle;
 use crate::shard::links::Mesh;
 
 /// Number of groups of one kind that may be away before the open one waits for them.
@@ -67,7 +67,7 @@ impl<T> Queued<T> {
 fn yields_to_waiters(
     reservations: &mut Option<Vec<(ShardId, u64)>>,
     homes: impl Iterator<Item = ShardId>,
-    node: &[Arc<ShardHandle>],
+    node: &[Arc<CacheHandle>],
 ) -> bool {
     let progress = |shard: ShardId| &node[usize::from(shard.0)].reservations;
     let reservations = reservations.get_or_insert_with(|| {
@@ -109,7 +109,7 @@ impl Outgoing {
     /// The group for the next operation. `new_id` numbers a new one.
     pub(in crate::resp_server) fn open_group(
         &mut self,
-        (shard, node): (&Shard, &[Arc<ShardHandle>]),
+        (shard, node): (&Shard, &[Arc<CacheHandle>]),
         writes: bool,
         new_id: impl FnOnce() -> OpId,
     ) -> &mut Group {
@@ -148,7 +148,7 @@ impl Outgoing {
     pub(in crate::resp_server) fn append(
         &mut self,
         mesh: &mut Mesh,
-        (shard, node): (&Shard, &[Arc<ShardHandle>]),
+        (shard, node): (&Shard, &[Arc<CacheHandle>]),
         (driver, now): (&impl Driver, Nanos),
         may_reserve: bool,
     ) -> bool {
@@ -194,7 +194,7 @@ impl Outgoing {
     fn append_locks(
         &mut self,
         mesh: &mut Mesh,
-        (shard, node): (&Shard, &[Arc<ShardHandle>]),
+        (shard, node): (&Shard, &[Arc<CacheHandle>]),
         driver: &impl Driver,
     ) -> bool {
         if self.locks.is_empty() || !mesh.log.has_room() {

@@ -24,7 +24,7 @@ use super::route::{Request, is_write, note_command, takes_no_reply};
 use crate::resp_server::RespServer;
 use crate::resp_server::conn::{Conn, Gate};
 use crate::resp_server::execute::batch::{BATCH_MAX, Batch, BatchEntry};
-use crate::shard::{Context, ShardHandle};
+use crate::shard::{CacheHandle, Context};
 
 /// A shorter run of requests for one shard at the end of a full batch joins a group, since its pipeline
 /// probably continues on other shards.
@@ -48,7 +48,7 @@ pub(super) fn may_join_group(shard: &Shard, session: &Session) -> bool {
 
 /// Whether a pipeline may begin with a read. During a long script it does not, since a part gets BUSY
 /// as a whole.
-fn may_lead_with_read(shard: &Shard, node: &[Arc<ShardHandle>], spec: &CommandSpec) -> bool {
+fn may_lead_with_read(shard: &Shard, node: &[Arc<CacheHandle>], spec: &CommandSpec) -> bool {
     shard.partition.key_shards() > 1
         && spec.flags.has(Flags::READONLY)
         && !node[0].long_scripts.any()
@@ -58,7 +58,7 @@ fn may_lead_with_read(shard: &Shard, node: &[Arc<ShardHandle>], spec: &CommandSp
 /// have to wait for it. `entries` is the rest of `batch`.
 fn starts_with_remote_request(
     shard: &Shard,
-    node: &[Arc<ShardHandle>],
+    node: &[Arc<CacheHandle>],
     batch: &Batch,
     entries: &[BatchEntry],
 ) -> bool {
@@ -94,7 +94,7 @@ fn may_pipeline_script(
 /// runs alone, so that its home serves them before the next one.
 fn destination(
     shard: &Shard,
-    node: &[Arc<ShardHandle>],
+    node: &[Arc<CacheHandle>],
     session: &Session,
     spec: &'static CommandSpec,
     request: &Request<'_>,
@@ -150,7 +150,7 @@ pub(in crate::resp_server) fn queued(request: &QueuedRequest) -> Option<Request<
 /// CLIENT PAUSE they run individually.
 pub(in crate::resp_server) fn look_ahead(
     shard: &Shard,
-    node: &[Arc<ShardHandle>],
+    node: &[Arc<CacheHandle>],
     conn: &Conn,
     paused: bool,
 ) -> Lookahead {
@@ -183,7 +183,7 @@ pub(in crate::resp_server) fn look_ahead(
 pub(in crate::resp_server) struct Pipeline<'a> {
     pub(in crate::resp_server) cross: &'a mut CrossShard,
     pub(in crate::resp_server) shard: &'a mut Shard,
-    pub(in crate::resp_server) node: &'a [Arc<ShardHandle>],
+    pub(in crate::resp_server) node: &'a [Arc<CacheHandle>],
     pub(in crate::resp_server) stats: &'a LoopStats,
     pub(in crate::resp_server) now: Now,
 }

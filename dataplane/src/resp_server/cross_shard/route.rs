@@ -38,7 +38,7 @@ use crate::resp_server::migration::Migrations;
 use crate::resp_server::replica::queue::QueuedRead;
 use crate::shard::links::Mesh;
 use crate::shard::message::{CommandInfo, ReplyTo};
-use crate::shard::{Context, RequestParts, ShardHandle};
+use crate::shard::{CacheHandle, Context, RequestParts};
 
 /// The outcome of routing a request.
 pub(in crate::resp_server) enum Routed {
@@ -83,7 +83,7 @@ struct RequestContext<'a, D> {
     mesh: Option<&'a mut Mesh>,
     cross: &'a mut CrossShard,
     migrations: &'a mut Migrations,
-    handles: &'a [Arc<ShardHandle>],
+    handles: &'a [Arc<CacheHandle>],
     node: NodeView<'a, D>,
     conn: &'a mut Conn,
     now: Now,

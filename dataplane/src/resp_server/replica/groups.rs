@@ -20,7 +20,7 @@ use crate::resp_server::cross_shard::in_flight::{CrossShard, QueuedRequest};
 use crate::resp_server::cross_shard::pipelines::queued;
 use crate::resp_server::cross_shard::route::Request;
 use crate::resp_server::execute::batch::{BATCH_MAX, Batch, BatchEntry};
-use crate::shard::{Context, ShardHandle};
+use crate::shard::{CacheHandle, Context};
 
 /// Number of leading reads for one shard from which forwarding them is worth its round trip.
 const LOOKAHEAD: usize = 16;
@@ -102,7 +102,7 @@ impl RespServer {
 struct GroupedReads<'a> {
     cross: &'a mut CrossShard,
     shard: &'a Shard,
-    node: &'a [Arc<ShardHandle>],
+    node: &'a [Arc<CacheHandle>],
     now: Now,
 }
 

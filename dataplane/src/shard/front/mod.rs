@@ -10,6 +10,7 @@
 #![forbid(unsafe_code)]
 
 mod lazy_protocol;
+mod links;
 mod proxies;
 
 use std::io;
@@ -21,11 +22,11 @@ use shards::command::LimitChecker;
 use shards::ids::ShardId;
 use shards::time::Nanos;
 
+pub(super) use links::{FrontBatch, FrontLinks, FrontMessage};
 pub use proxies::ProtocolStats;
 pub(super) use proxies::{ConfiguredListeners, Proxies};
 
 use super::accept::Acceptor;
-use super::links::{FrontBatch, FrontLinks};
 use super::{DecidedThrottle, Handover, ShardHandle};
 use crate::limits::LimitPort;
 

@@ -13,10 +13,9 @@ use proxy::{ErrorCounts, HttpProxy, ProxyError, ShardCache, TcpProxy, TcpSetup};
 use shards::ids::{ClientId, ShardId};
 use shards::time::{Nanos, Now};
 
-use super::FrontContext;
 use super::lazy_protocol::LazyProtocol;
+use super::{FrontContext, FrontMessage};
 use crate::shard::ShardHandle;
-use crate::shard::links::FrontMessage;
 use crate::shard::message::AcceptedConn;
 use crate::shard::shortage::Shortage;
 

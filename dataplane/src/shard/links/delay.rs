@@ -19,17 +19,16 @@ use store::journal::Position;
 
 use super::log::ENTRIES_PER_SHARD;
 use super::positions::Appender;
-use super::{CommandBatch, FrontBatch, MeshEndpoint, Message, Pair, Parcel, RingItem, link_ring};
+use super::{CommandBatch, CommandEndpoint, Message, Pair, Parcel, RingItem, link_ring};
 use crate::channel::doorbell::{Notifier, doorbell};
 use crate::channel::log::{Intent, Reader, Stamp, Writer, log};
 use crate::channel::ready::{ReadyFlag, ReadySet};
-use crate::channel::ring::{Item, ItemReceiver, ItemSender, ring};
+use crate::channel::ring::{ItemReceiver, ItemSender};
 
 /// The batches and entries on their way from one shard to the others.
-pub struct DelayLine {
+pub struct CommandDelayLine {
     sender: ShardId,
-    routes: Vec<Route<RingItem>>,
-    front_routes: Vec<Route<Box<FrontBatch>>>,
+    routes: Vec<Route>,
     /// The doorbell of each shard.
     notifiers: Vec<Notifier>,
     /// The readers of the shard's own log, and its writer of the node's log.
@@ -46,16 +45,14 @@ pub struct DelayLine {
 enum Held {
     /// A parcel, with its index in `routes`.
     Parcel(usize, Parcel),
-    /// A batch of the front, with its index in `front_routes`.
-    Front(usize, Box<FrontBatch>),
     /// The next entry in `parts`.
     Entry,
 }
 
-struct Route<I: Item> {
+struct Route {
     receiver: ShardId,
-    sent: ItemReceiver<I>,
-    delivered: ItemSender<I>,
+    sent: ItemReceiver<RingItem>,
+    delivered: ItemSender<RingItem>,
     flag: ReadyFlag,
 }
 
@@ -78,9 +75,9 @@ pub struct Delivery {
     pub needs_wakeup: bool,
 }
 
-impl MeshEndpoint {
+impl CommandEndpoint {
     /// Diverts this shard's batches and entries into the returned line. The shard then rings no doorbell.
-    pub fn delay(&mut self) -> DelayLine {
+    pub fn delay(&mut self) -> CommandDelayLine {
         let (_, never_parked) = doorbell();
         let divert = |pair: &mut Option<Pair>| match pair {
             Some(pair) => replace(&mut pair.wakeup.notifier, never_parked.clone()),
@@ -97,28 +94,14 @@ impl MeshEndpoint {
         });
         let routes = routes.collect();
 
-        let mut front_routes = Vec::new();
-        if let Some(front) = &mut self.front {
-            for (receiver, link) in (0..).zip(&mut front.links) {
-                let Some(link) = link else { continue };
-                link.wakeup.notifier = never_parked.clone();
-
-                let (to, sent) = ring(2 * front.batches);
-                let delivered = replace(&mut link.to, to);
-                let flag = replace(&mut link.flag, unread.flag(0));
-                front_routes.push(Route { receiver: ShardId(receiver), sent, delivered, flag });
-            }
-        }
-
         let (mut writers, appended) = log(1, self.rings.len(), ENTRIES_PER_SHARD);
         let log = replace(&mut self.log.writer, writers.remove(0));
         self.log.is_delayed = true;
         let (appender, (parts, held, unused)) =
             (self.log.positions.appender.clone(), Default::default());
-        DelayLine {
+        CommandDelayLine {
             sender: self.me,
             routes,
-            front_routes,
             notifiers,
             appended,
             log,
@@ -130,7 +113,7 @@ impl MeshEndpoint {
     }
 }
 
-impl DelayLine {
+impl CommandDelayLine {
     /// Takes the entries and batches that the shard has sent since the last call, and returns their
     /// number.
     pub fn collect(&mut self) -> usize {
@@ -148,11 +131,6 @@ impl DelayLine {
                 self.held.push_back(Held::Parcel(index, parcel.into()));
             }
         }
-        for (index, route) in self.front_routes.iter_mut().enumerate() {
-            while let Some(batch) = route.sent.pop() {
-                self.held.push_back(Held::Front(index, batch));
-            }
-        }
         self.held.len() - before
     }
 
@@ -163,7 +141,6 @@ impl DelayLine {
         let is_blocked = |held: &Held| match held {
             Held::Entry => !self.log.has_room(),
             Held::Parcel(index, _) => self.routes[*index].delivered.is_full(),
-            Held::Front(..) => false,
         };
         if self.held.front().is_some_and(is_blocked) {
             return false;
@@ -174,7 +151,6 @@ impl DelayLine {
             Some(Held::Parcel(index, parcel)) => {
                 deliveries.push(self.deliver_parcel(index, parcel))
             }
-            Some(Held::Front(index, batch)) => deliveries.push(self.deliver_front(index, batch)),
             None => {}
         }
         for delivery in &mut deliveries[first..] {
@@ -202,26 +178,6 @@ impl DelayLine {
         let intent = Intent::ALL[stamp.tag as usize];
         // On one thread, no attempt fails and leaves a position unused.
         self.appender.append(&mut self.log, (intent, items), || stamp.time, &mut self.unused);
-    }
-
-    fn deliver_front(&mut self, index: usize, batch: Box<FrontBatch>) -> Delivery {
-        let route = &mut self.front_routes[index];
-        let is_return = batch.owner != self.sender;
-        let request_bytes = batch.names.len() + size_of_val(&batch.checks[..]);
-        let delivery = Delivery {
-            to: route.receiver,
-            is_logged: false,
-            is_return,
-            requests: if is_return { 0 } else { batch.checks.len() },
-            messages: batch.messages.len(),
-            bytes: if is_return { size_of_val(&batch.replies[..]) } else { request_bytes },
-            needs_wakeup: true,
-        };
-
-        let sent = route.delivered.push(batch);
-        assert!(sent.is_ok(), "the ring has room for all batches of both sides");
-        route.flag.raise();
-        delivery
     }
 
     fn deliver_parcel(&mut self, index: usize, parcel: Parcel) -> Delivery {

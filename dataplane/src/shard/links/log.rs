@@ -33,7 +33,7 @@ pub struct OperationLog {
     pub(super) writer: Writer<Part>,
     pub(super) reader: Reader<Part>,
     pub(super) positions: Positions,
-    /// Whether `writer` belongs to a `DelayLine`, which appends each entry again with its intent.
+    /// Whether `writer` belongs to a `CommandDelayLine`, which appends each entry again with its intent.
     pub(super) is_delayed: bool,
     /// The shards that an entry has named since their doorbells were last rung.
     pub(super) named: IndexSet,

@@ -12,7 +12,7 @@ const COORDINATOR: ShardId = ShardId(0);
 
 /// The meshes of a coordinator and of a home.
 fn meshes() -> [Mesh; 2] {
-    let mut endpoints = MeshEndpoint::between(2, BATCHES).into_iter();
+    let mut endpoints = CommandEndpoint::between(2, BATCHES).into_iter();
     std::array::from_fn(|_| {
         let shard = Shard::new(Settings::default(), 0, Arc::default());
         Mesh::new(endpoints.next().unwrap(), shard.store.blobs())

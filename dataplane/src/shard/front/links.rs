@@ -14,9 +14,9 @@ use limit::{CheckReply, RemoteCheck};
 use proxy::{CacheMessage, ShardLinks, ShareMessage};
 use shards::ids::ShardId;
 
-use super::{ShardLinkStats, Wakeup};
 use crate::channel::ready::{IndexSet, ReadyFlag, ReadySet};
 use crate::channel::ring::{Receiver, Sender, ring};
+use crate::shard::links::{ShardLinkStats, Wakeup};
 use crate::shard::message::AcceptedConn;
 
 /// Maximum batches that one front has in flight to another.
@@ -48,12 +48,12 @@ pub(in crate::shard) struct FrontBatch {
     pub(in crate::shard) messages: Vec<FrontMessage>,
 }
 
-pub(super) struct Link {
-    pub(super) to: Sender<FrontBatch>,
+pub(in crate::shard) struct Link {
+    pub(in crate::shard) to: Sender<FrontBatch>,
     /// Tells the other shard that `to` has a batch.
-    pub(super) flag: ReadyFlag,
+    pub(in crate::shard) flag: ReadyFlag,
     from: Receiver<FrontBatch>,
-    pub(super) wakeup: Wakeup,
+    pub(in crate::shard) wakeup: Wakeup,
     /// Number of this shard's batches that are not spare.
     in_use: usize,
     #[expect(clippy::vec_box, reason = "a batch travels as the box that it is kept in")]
@@ -68,9 +68,9 @@ pub(super) struct Link {
 pub(in crate::shard) struct FrontLinks {
     me: ShardId,
     /// Maximum number of batches in flight to each other shard.
-    pub(super) batches: usize,
+    pub(in crate::shard) batches: usize,
     /// Indexed by shard ID; `None` for this shard.
-    pub(super) links: Vec<Option<Link>>,
+    pub(in crate::shard) links: Vec<Option<Link>>,
     with_input: ReadySet,
     with_output: IndexSet,
     /// Whether `with_output` may have an element.
@@ -80,7 +80,7 @@ pub(in crate::shard) struct FrontLinks {
 
 impl FrontLinks {
     /// Connects every pair of shards. Each has an element of `wakeups` and of `stats`.
-    pub(super) fn between(
+    pub(in crate::shard) fn between(
         wakeups: &[Wakeup],
         stats: &[Arc<ShardLinkStats>],
         batches: usize,
