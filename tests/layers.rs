@@ -9,7 +9,7 @@ use std::process::Command;
 use serde_json::Value;
 
 /// Each workspace crate, with the workspace crates that it may import.
-const ALLOWED: [(&str, &[&str]); 30] = [
+const ALLOWED: [(&str, &[&str]); 32] = [
     ("base", &[]),
     ("routing", &["base"]),
     ("store", &["base"]),
@@ -23,6 +23,7 @@ const ALLOWED: [(&str, &[&str]); 30] = [
     ("http-codec", &["base", "routing"]),
     ("credentials", &["routing"]),
     ("driver", &["base", "routing", "store", "lock-free", "http-codec", "fatal", "host-info"]),
+    ("scripting", &["base"]),
     (
         "proxy",
         &[
@@ -34,12 +35,29 @@ const ALLOWED: [(&str, &[&str]); 30] = [
             "http-codec",
             "credentials",
             "driver",
+            "scripting",
             "host-info",
         ],
     ),
     (
         "storage",
         &["base", "store", "replication", "lock-free", "driver", "atomic-file", "host-info"],
+    ),
+    (
+        "cache",
+        &[
+            "store",
+            "limit",
+            "replication",
+            "shards",
+            "lock-free",
+            "driver",
+            "storage",
+            "scripting",
+            "atomic-file",
+            "fatal",
+            "host-info",
+        ],
     ),
     (
         "dataplane",
@@ -51,8 +69,10 @@ const ALLOWED: [(&str, &[&str]); 30] = [
             "replication",
             "shards",
             "driver",
+            "scripting",
             "proxy",
             "storage",
+            "cache",
             "lock-free",
             "atomic-file",
             "http-codec",
@@ -167,17 +187,11 @@ const DRIVER: &[&str] = &[
     "clients registry",
 ];
 
-/// The layers of the data plane's modules, lowest first. `shard` appears twice, because the
-/// protocols depend on its `Context`, while its event loop depends on the protocols.
-const DATA_PLANE: &[&str] = &[
-    "channel http publish resp trim",
-    "storage transfer",
-    "shard",
-    "limits replication",
-    "relay",
-    "resp_proxy resp_server",
-    "shard",
-];
+const CACHE: &[&str] =
+    &["channel publish resp transfer", "relay replication resp_proxy resp_server shard"];
+
+const DATA_PLANE: &[&str] =
+    &["channel http publish replication resp storage trim", "limits", "shard"];
 
 const DOCUMENTS: &[&str] = &[
     "encoding nginx",
@@ -216,12 +230,13 @@ const SOLE_USERS: [(&str, &str); 3] =
     [("openraft", "raft"), ("kube", "kubernetes"), ("k8s-openapi", "kubernetes")];
 
 /// Workspace crates, each with crates that neither it nor its tests may wait for in a build.
-const BUILDS_WITHOUT: [(&str, &[&str]); 9] = [
+const BUILDS_WITHOUT: [(&str, &[&str]); 10] = [
     ("limit", &["shards", "mlua"]),
     ("replication", &["shards", "mlua"]),
     ("driver", &["shards", "mlua"]),
     ("proxy", &["shards", "mlua"]),
     ("storage", &["shards", "mlua"]),
+    ("cache", &["proxy"]),
     ("corelane-sim", &["kube", "openraft"]),
     ("convert", &["shards", "tokio"]),
     ("documents", &["tokio"]),
@@ -367,7 +382,8 @@ fn modules_import_only_lower_layers() {
         ("shards/store/src", STORE, 50),
         ("shards/src", SHARDS, 50),
         ("dataplane/driver/src", DRIVER, 20),
-        ("dataplane/src", DATA_PLANE, 50),
+        ("dataplane/cache/src", CACHE, 50),
+        ("dataplane/src", DATA_PLANE, 20),
         ("controlplane/documents/src", DOCUMENTS, 50),
         ("controlplane/net/src", NET, 3),
         ("controlplane/src", CONTROL_PLANE, 50),

@@ -10,6 +10,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::sync::Arc;
 
+use cache::shard::NewAddresses;
 use driver::net;
 use driver::net::trusted::TrustedProxies;
 use driver::{Driver, Listener, ListenerId, Socket};
@@ -22,7 +23,6 @@ use shards::session::ServerMode;
 use shards::settings::{BindAddress, Settings};
 use shards::time::Nanos;
 
-use super::addresses::NewAddresses;
 use super::dispatch::{Arrival, Dispatcher};
 use super::front::{ConfiguredListeners, FrontContext, FrontMessage, Proxies};
 use super::message::AcceptedConn;

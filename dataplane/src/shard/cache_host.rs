@@ -2,17 +2,18 @@
 
 #![forbid(unsafe_code)]
 
+use cache::shard::ShardHost;
 use driver::{Driver, Owner};
 use host_info::descriptors::Supply;
-use proxy::scripting::ScriptWaiter;
+use scripting::ScriptWaiter;
 use shards::command::Shard;
 use shards::time::{Nanos, Now};
 use store::tap::{TapBatch, TapPoll};
 
 use super::front::{Front, Proxies};
 use super::pause::SharedFront;
+use super::shortage;
 use super::stalls::TurnPhase;
-use super::{ShardHost, shortage};
 
 impl<D: Driver> ShardHost for SharedFront<D> {
     fn admits_client(&self, supply: Supply, now: Now) -> bool {

@@ -6,10 +6,10 @@ use std::collections::VecDeque;
 use std::mem::replace;
 use std::sync::Arc;
 
+use cache::shard::links::{CommandDelayLine, CommandEndpoint, Delivery, ShardLinkStats};
 use shards::ids::ShardId;
 
 use super::front::{FrontBatch, FrontLinks};
-use super::links::{CommandDelayLine, CommandEndpoint, Delivery, ShardLinkStats};
 use crate::channel::doorbell::{Notifier, doorbell};
 use crate::channel::ready::{ReadyFlag, ReadySet};
 use crate::channel::ring::{Receiver, Sender, ring};

@@ -14,60 +14,30 @@
 #![forbid(unsafe_code)]
 
 mod accept;
-mod addresses;
-mod cache_handle;
 mod cache_host;
-mod cache_turn;
-mod commit;
-mod context;
-mod departures;
 mod dispatch;
-mod drain;
 mod endpoint;
-mod eviction_state;
 mod front;
 mod handle;
-mod host;
-mod inline_storage;
-mod inspection;
-mod key_shards;
-pub mod links;
-mod load_monitor;
-mod member;
-mod memory_pressure;
-pub mod message;
-mod outstanding;
 mod park;
 mod pause;
-mod peers;
-mod placement;
 mod probes;
-mod protocols;
 mod proxy_headers;
-mod rebalance;
-mod redis_accept;
-mod roles;
 mod rotation;
 mod runner;
-mod scaler;
-mod server;
 mod shortage;
 mod shutdown;
-mod slots;
 mod spin;
 pub mod stalls;
-mod standby;
 mod turn;
 mod upgrade;
-mod upgrade_handle;
-mod verification;
-mod verifier;
 
 use std::io;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use cache::shard::{CacheServer, CacheSetup};
 use driver::peer::ShardPeers;
 use driver::telemetry::LoopStats;
 use driver::tls::TlsConfigs;
@@ -79,32 +49,14 @@ use shards::settings::Settings;
 use shards::time::{Nanos, Now};
 use store::Store;
 
-pub use addresses::NewAddresses;
-pub use cache_handle::{CacheHandle, RunState};
-pub use cache_turn::{CacheTurn, LoopState, TurnStart};
-pub(crate) use commit::SendOutcome;
-pub use commit::ShardStorage;
-pub use context::Context;
-pub(crate) use context::RequestParts;
-pub use drain::DrainScope;
-pub(crate) use drain::{LastOutput, READER_TIMEOUT, ReceivedInput};
-pub use eviction_state::EvictionStateHandle;
+pub use cache::shard::{
+    CacheHandle, EvictionStateHandle, InlineJournal, InlineShards, InlineStorage, MemoryLimits,
+    MemoryPressure, Outstanding, RunState, ShardStorage, StartError, UpgradeHandle, UpgradePhase,
+    Verifier, VerifyError, message,
+};
 pub use front::ProtocolStats;
 pub use handle::ShardHandle;
-pub use host::{DecidedThrottle, Handover, ShardHost};
-pub use inline_storage::{InlineJournal, InlineShards, InlineStorage, StartError};
-pub use memory_pressure::{MemoryLimits, MemoryPressure};
-pub(crate) use message::RemoteReply;
-pub use outstanding::Outstanding;
-pub(crate) use placement::{SharedPlacement, TransitGuard, shard_of_client};
-pub(crate) use rebalance::{
-    KeyShardPin, Phase, PortFallback, Progress, SharedRebalance, SpreadRequest,
-};
 pub use runner::ShardRunner;
-pub use server::{CacheServer, CacheSetup};
-pub use upgrade_handle::{FilterSockets, Stage, UpgradeHandle, UpgradePhase};
-pub use verification::VerifyError;
-pub use verifier::Verifier;
 
 use crate::limits::LimitPort;
 use crate::publish::Publisher;
@@ -114,6 +66,13 @@ use endpoint::MeshEndpoint;
 use front::{Front, Proxies};
 use pause::SharedFront;
 use spin::Spin;
+
+/// The links between the shards of a node.
+pub mod links {
+    pub use cache::shard::links::{BATCHES_PER_LINK, Delivery, ShardLinkStats};
+
+    pub use super::endpoint::{DelayLine, MeshEndpoint};
+}
 
 /// The dependencies of an [`EventLoop`].
 pub struct Setup {

@@ -5,11 +5,12 @@
 
 use std::sync::atomic::Ordering;
 
+use cache::shard::DrainScope;
 use driver::Driver;
 use shards::time::Nanos;
 
 use super::upgrade::KEEP_ALIVE_GRACE;
-use super::{DrainScope, EventLoop, RunState, UpgradePhase};
+use super::{EventLoop, RunState, UpgradePhase};
 
 impl<D: Driver> EventLoop<D> {
     /// Applies the requested run state. Returns `true` if the shard must stop now.

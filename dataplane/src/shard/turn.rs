@@ -5,6 +5,7 @@
 use std::io;
 use std::sync::atomic::Ordering;
 
+use cache::shard::{CacheTurn, LoopState};
 use driver::{Driver, Wait};
 use shards::ids::DbId;
 use shards::quota;
@@ -13,7 +14,7 @@ use shards::time::Nanos;
 use super::front::{DrainState, Front};
 use super::pause::SharedFront;
 use super::stalls::TurnPhase;
-use super::{CacheTurn, EventLoop, LoopState, UpgradePhase};
+use super::{EventLoop, UpgradePhase};
 
 /// Maximum number of entries of SLOWLOG that a shard copies for the admin API.
 const MAX_SLOW_COMMANDS: usize = 32;

@@ -10,13 +10,14 @@
 
 use std::io;
 
+use cache::shard::{DrainScope, Stage};
 use driver::{Driver, Wait};
 use driver::{Owner, Service};
 use replication::millis;
 use shards::time::Nanos;
 use store::journal::Recorder;
 
-use super::{DrainScope, EventLoop, Outstanding, Stage, UpgradePhase};
+use super::{EventLoop, Outstanding, UpgradePhase};
 use crate::storage::loading::{LoadPort, LoadStep};
 use crate::storage::transfer::KeyExport;
 

@@ -13,10 +13,11 @@ use tracing_subscriber::fmt::{FmtContext, format};
 use tracing_subscriber::registry::LookupSpan;
 
 /// Crates, and the prefix that replaces their name in a target.
-const CRATE_TARGETS: [(&str, &str); 9] = [
+const CRATE_TARGETS: [(&str, &str); 10] = [
     ("driver", "dataplane"),
     ("proxy", "dataplane::proxy"),
     ("storage", "dataplane::storage"),
+    ("cache", "dataplane"),
     ("documents", "controlplane"),
     ("net", "controlplane"),
     ("jobs", "controlplane::jobs"),
@@ -75,18 +76,12 @@ mod tests {
 
     use super::*;
 
-    /// Logs one line for each of several modules, and returns the targets of the JSON lines.
-    fn logged_targets(levels: &str) -> Vec<String> {
+    /// Runs `emit` with the filter `levels`, and returns the targets of the JSON lines.
+    fn targets_of(levels: &str, emit: fn()) -> Vec<String> {
         let (mut reader, writer) = pipe().unwrap();
         let lines = tracing_subscriber::fmt::layer().with_writer(Arc::new(writer));
         let log = tracing_subscriber::registry().with(filter(levels.parse().unwrap()));
-        tracing::subscriber::with_default(log.with(lines.json().event_format(JsonLine)), || {
-            tracing::info!(target: "jobs::worker::reaper", "a");
-            tracing::info!(target: "controlplane::jobs::conductor", "b");
-            tracing::info!(target: "kubernetes", "c");
-            tracing::debug!(target: "net::light::client", count = 1, "d");
-            tracing::info!(target: "network::net", "e");
-        });
+        tracing::subscriber::with_default(log.with(lines.json().event_format(JsonLine)), emit);
         let mut text = String::new();
         reader.read_to_string(&mut text).unwrap();
         let target = |line| {
@@ -97,12 +92,48 @@ mod tests {
         text.lines().map(target).collect()
     }
 
+    /// Logs one line for each of several modules of the control plane.
+    fn logged_targets(levels: &str) -> Vec<String> {
+        targets_of(levels, || {
+            tracing::info!(target: "jobs::worker::reaper", "a");
+            tracing::info!(target: "controlplane::jobs::conductor", "b");
+            tracing::info!(target: "kubernetes", "c");
+            tracing::debug!(target: "net::light::client", count = 1, "d");
+            tracing::info!(target: "network::net", "e");
+        })
+    }
+
+    #[test]
+    fn filters_of_dataplane_select_the_cache_and_its_storage() {
+        let logged = |levels| {
+            targets_of(levels, || {
+                tracing::debug!(target: "storage::log_thread", "a");
+                tracing::debug!(target: "dataplane::storage::snapshots", "b");
+                tracing::debug!(target: "cache::replication::service", "c");
+                tracing::debug!(target: "cache::shard::member", "d");
+                tracing::debug!(target: "dataplane::shard::accept", "e");
+            })
+        };
+        let all = [
+            "dataplane::storage::log_thread",
+            "dataplane::storage::snapshots",
+            "dataplane::replication::service",
+            "dataplane::shard::member",
+            "dataplane::shard::accept",
+        ];
+
+        assert_eq!(logged("info,dataplane=debug"), all);
+        assert_eq!(logged("info,dataplane::storage=debug"), all[..2]);
+        assert_eq!(logged("info,dataplane::replication=debug"), all[2..3]);
+        assert_eq!(logged("info,dataplane::shard=debug"), all[3..]);
+        assert_eq!(logged("info,storage=debug,cache=debug"), [""; 0]);
+    }
+
     #[test]
     fn the_crates_of_the_data_plane_log_as_dataplane() {
         assert_eq!(public_target("driver::driver::epoll"), "dataplane::driver::epoll");
         assert_eq!(public_target("proxy::backend::dial"), "dataplane::proxy::backend::dial");
         assert_eq!(public_target("dataplane::proxy::rls"), "dataplane::proxy::rls");
-        assert_eq!(public_target("storage::log_thread"), "dataplane::storage::log_thread");
     }
 
     #[test]

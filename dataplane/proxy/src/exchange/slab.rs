@@ -9,6 +9,7 @@ use base::time::Nanos;
 use base::timer_wheel::TimerWheel;
 use driver::conn::Deadline;
 use driver::make_room;
+use scripting::ScriptWaiter;
 
 use super::{Downstream, Exchange};
 use crate::buffers::Buffers;
@@ -21,6 +22,20 @@ const UNCHANGED_AUDITS_PER_TURN: usize = 4;
 pub(crate) struct ExchangeId {
     pub(crate) index: u32,
     pub(crate) generation: u32,
+}
+
+impl From<ExchangeId> for ScriptWaiter {
+    #[inline]
+    fn from(id: ExchangeId) -> Self {
+        Self(u64::from(id.generation) << 32 | u64::from(id.index))
+    }
+}
+
+impl From<ScriptWaiter> for ExchangeId {
+    #[inline]
+    fn from(waiter: ScriptWaiter) -> Self {
+        Self { index: waiter.0 as u32, generation: (waiter.0 >> 32) as u32 }
+    }
 }
 
 #[derive(Debug)]

@@ -9,6 +9,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use cache::shard::links::{ShardLinkStats, Wakeup};
 use driver::Waker;
 use limit::{CheckReply, RemoteCheck};
 use proxy::{CacheMessage, ShardLinks, ShareMessage};
@@ -16,7 +17,6 @@ use shards::ids::ShardId;
 
 use crate::channel::ready::{IndexSet, ReadyFlag, ReadySet};
 use crate::channel::ring::{Receiver, Sender, ring};
-use crate::shard::links::{ShardLinkStats, Wakeup};
 use crate::shard::message::AcceptedConn;
 
 /// Maximum batches that one front has in flight to another.

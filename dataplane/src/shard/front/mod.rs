@@ -16,6 +16,7 @@ mod proxies;
 use std::io;
 use std::sync::Arc;
 
+use cache::shard::{DecidedThrottle, Handover};
 use driver::{Driver, Event, Gather, Wait};
 use limit::managed::Waiter;
 use shards::command::LimitChecker;
@@ -26,8 +27,8 @@ pub(super) use links::{FrontBatch, FrontLinks, FrontMessage};
 pub use proxies::ProtocolStats;
 pub(super) use proxies::{ConfiguredListeners, Proxies};
 
+use super::ShardHandle;
 use super::accept::Acceptor;
-use super::{DecidedThrottle, Handover, ShardHandle};
 use crate::limits::LimitPort;
 
 /// The log target of this module, which log filters and JSON logs depend on.

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use driver::net::trusted::TrustedProxies;
 use driver::telemetry::{ProxyStats, Stages, TcpStats};
 use driver::{ConnKey, Driver, Event, Gather, Listener, Owner, Socket, Wait};
-use proxy::scripting::InterpreterFactory;
 use proxy::{ErrorCounts, HttpProxy, ProxyError, ShardCache, TcpProxy, TcpSetup};
+use scripting::InterpreterFactory;
 use shards::ids::{ClientId, ShardId};
 use shards::time::{Nanos, Now};
 

@@ -20,7 +20,7 @@ use crate::filter::{FilterPlan, FilterState, Verdict};
 use crate::filtering::FilterRuntime;
 use crate::phases::Stop;
 use crate::rule_phases::{PhaseContext, PhaseResult};
-use crate::scripting::{CommandSender, ScriptWaiter};
+use crate::scripting::CommandSender;
 
 /// Capacity that the buffer for the results of functions keeps, as after `req.body()`.
 const KEPT_TEXT_BYTES: usize = 64 << 10;
@@ -262,7 +262,7 @@ impl Lua {
         deadline: Nanos,
     ) -> Result<CommandSender<'_>, CommandDenial> {
         let user = self.user.as_deref().ok_or(CommandDenial::NoUser)?;
-        Ok(CommandSender { user, deadline, waiter: ScriptWaiter(id) })
+        Ok(CommandSender { user, deadline, waiter: id.into() })
     }
 }
 

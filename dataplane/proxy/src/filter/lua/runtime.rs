@@ -289,7 +289,7 @@ impl HttpProxy {
 
     /// Schedules the script whose command has got its reply, or has failed.
     pub fn command_ended(&mut self, waiter: ScriptWaiter) {
-        self.resumable.push(waiter.0, Wakeup::Script);
+        self.resumable.push(waiter.into(), Wakeup::Script);
     }
 
     /// Handles the input of clients until a group of scripts waits. Returns whether input is left, so

@@ -1,13 +1,11 @@
-//! The interface through which the Lua filter reaches Lua and the cache. The event loop implements
-//! it, so that this crate builds without either.
+//! The interface through which the Lua filter reaches Lua and the cache. The crate `cache` implements
+//! it and `proxy` calls it, so that neither imports the other.
 
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
 
 use base::time::Nanos;
-
-use crate::exchange::ExchangeId;
 
 /// Maximum size of the reply to a script's command.
 pub const MAX_REPLY_BYTES: usize = 8 << 20;
@@ -141,9 +139,9 @@ pub struct ScriptFailure {
     pub message: String,
 }
 
-/// Identifies the request whose script waits for a reply.
+/// Identifies the request whose script waits for a reply. Only the proxy knows its meaning.
 #[derive(Clone, Copy, Debug)]
-pub struct ScriptWaiter(pub(crate) ExchangeId);
+pub struct ScriptWaiter(pub u64);
 
 /// The sender of a script's command.
 #[derive(Clone, Copy, Debug)]
@@ -152,7 +150,7 @@ pub struct CommandSender<'a> {
     pub user: &'a str,
     /// The time after which the command must not be sent.
     pub deadline: Nanos,
-    /// The argument for [`crate::HttpProxy::command_ended`].
+    /// The argument for `HttpProxy::command_ended`.
     pub waiter: ScriptWaiter,
 }
 

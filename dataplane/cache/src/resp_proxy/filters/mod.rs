@@ -21,7 +21,7 @@ use std::os::fd::OwnedFd;
 use std::rc::Rc;
 
 use driver::{ConnKey, Driver, Event, Wait};
-use proxy::scripting::{CommandFailure, InterpreterFactory, ScriptWaiter};
+use scripting::{CommandFailure, InterpreterFactory, ScriptWaiter};
 use shards::quota;
 use shards::time::{Nanos, Now};
 

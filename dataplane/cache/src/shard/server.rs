@@ -8,7 +8,7 @@ use std::sync::Arc;
 use driver::telemetry::{LoopStats, Stages};
 use driver::tls::TlsConfigs;
 use driver::{ConnRegistry, Driver};
-use proxy::scripting::InterpreterFactory;
+use scripting::InterpreterFactory;
 use shards::command::{NodeInfo, Shard};
 use shards::memory_budget::MemoryBudget;
 use shards::partition::Partition;

@@ -14,21 +14,21 @@ use driver::{Wait, Waker};
 use shards::ids::ShardId;
 use shards::partition::Partition;
 use shards::time::{Nanos, Now};
+use storage::bulk::Bulk;
+use storage::directory::Identity;
+use storage::disk::Disk;
+use storage::host::SimHost;
+use storage::loading::LoadRouter;
+use storage::log_thread::JournalWriter;
+use storage::port::Wake;
+use storage::rebuild::open_journal;
+use storage::recover::{OnDamage, RecoverError, Recovered, Recovery};
+use storage::segments::LogError;
+use storage::snapshots::{SnapshotLocation, SnapshotTaker, Snapshots};
 use store::persistence::Persistence;
 
 use super::ShardStorage;
 use crate::channel::ring::ring;
-use crate::storage::bulk::Bulk;
-use crate::storage::directory::Identity;
-use crate::storage::disk::Disk;
-use crate::storage::host::SimHost;
-use crate::storage::loading::LoadRouter;
-use crate::storage::log_thread::JournalWriter;
-use crate::storage::port::Wake;
-use crate::storage::rebuild::open_journal;
-use crate::storage::recover::{OnDamage, RecoverError, Recovered, Recovery};
-use crate::storage::segments::LogError;
-use crate::storage::snapshots::{SnapshotLocation, SnapshotTaker, Snapshots};
 
 /// The data directory on the simulated disk.
 const ROOT: &str = "/data";
@@ -44,7 +44,7 @@ pub trait InlineShards {
     /// A handle that ends the shard's sleep.
     fn waker(&self, shard: ShardId) -> Waker;
 
-    /// Passes `storage` to [`super::EventLoop::with_storage`].
+    /// Passes `storage` to [`super::CacheServer::with_storage`].
     fn attach(&mut self, shard: ShardId, storage: ShardStorage);
 
     /// Runs one turn of the shard.

@@ -169,11 +169,11 @@ impl<D: Driver> NodeApi for NodeView<'_, D> {
     }
 
     fn read_file(&self, path: &Path) -> std::io::Result<Vec<u8>> {
-        crate::storage::text_file::read(path)
+        storage::text_file::read(path)
     }
 
     fn replace_file(&self, path: &Path, content: &[u8]) -> std::io::Result<()> {
-        crate::storage::text_file::replace(path, content)
+        storage::text_file::replace(path, content)
     }
 
     fn system_memory(&self) -> u64 {

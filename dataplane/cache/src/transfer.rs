@@ -42,7 +42,7 @@ impl From<Stopped> for TransferError {
 
 /// Writes the keys of a frozen shard to a memory file, from which the new process of a hot upgrade
 /// loads them.
-pub(crate) struct KeyExport {
+pub struct KeyExport {
     file: Arc<File>,
     walk: Walk,
     recorder: Recorder,
@@ -51,7 +51,8 @@ pub(crate) struct KeyExport {
 }
 
 impl KeyExport {
-    pub(crate) fn new(shard: &Shard, file: Arc<File>) -> Self {
+    /// Begins to write the keys of `shard` to `file`.
+    pub fn new(shard: &Shard, file: Arc<File>) -> Self {
         Self {
             file,
             walk: Walk::new(shard.partition.slots(shard.id)).with_catalog(),
@@ -62,7 +63,7 @@ impl KeyExport {
     }
 
     /// Writes the next chunk. Returns `true` once the file is complete.
-    pub(crate) fn step(&mut self, shard: &Shard) -> io::Result<bool> {
+    pub fn step(&mut self, shard: &Shard) -> io::Result<bool> {
         let Self { file, walk, recorder, chunk, buffer } = self;
         if walk.is_done() {
             return (&**file).write_all(&[0; HEADER_BYTES]).map(|()| true);

@@ -15,6 +15,7 @@ use replication::{
 use shards::replica_map::Incarnation;
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
+use storage::port::JournalPort;
 use store::persistence::Durability;
 
 use super::disk::{Disk, read_checkpoint};
@@ -35,7 +36,6 @@ use super::standby::{Standby, StandbyLink};
 use super::stores::Stores;
 use crate::publish::{Publisher, Subscriber};
 use crate::shard::{CacheHandle, RunState};
-use crate::storage::port::JournalPort;
 
 /// Maximum sleep of the replication thread while the cache is replicated, and its housekeeping
 /// interval.

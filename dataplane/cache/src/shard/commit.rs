@@ -27,6 +27,9 @@ use shards::command::{Availability, Shard};
 use shards::ids::SlotId;
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
+use storage::loading::{LoadPort, LoadStep};
+use storage::port::{JournalPort, JournalState};
+use storage::snapshots::{SnapshotPort, SnapshotStep};
 use store::fault;
 use store::journal::{Position, Recorder};
 use store::persistence::Durability;
@@ -36,9 +39,6 @@ use super::member::ShardMember;
 use super::{CacheServer, Context};
 use crate::channel::ring::Receiver;
 use crate::replication::port::Mode;
-use crate::storage::loading::{LoadPort, LoadStep};
-use crate::storage::port::{JournalPort, JournalState};
-use crate::storage::snapshots::{SnapshotPort, SnapshotStep};
 
 /// Maximum number of chunks of stored keys that a shard loads at startup per event loop iteration:
 /// about 0.6 ms.

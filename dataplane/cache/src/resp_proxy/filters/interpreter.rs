@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use proxy::scripting::{
+use scripting::{
     CommandFailure, CommandKind, CommandSender, Interpreter, InterpreterFactory, ScriptEvent,
     ScriptFailure, ScriptFunction, ScriptLimits, ScriptSource, ScriptTable, ScriptValue,
 };

@@ -14,6 +14,7 @@ use shards::link::MemberId;
 use shards::pairing::{Pairing, PairingProposal};
 use shards::replica_map::{Incarnation, Proposal, ReplicaMap};
 use shards::settings::Settings;
+use storage::port::{JournalPort, Wake};
 
 use super::port::{Shared, ThreadPorts};
 use super::replica_set::ReplicaSetView;
@@ -21,7 +22,6 @@ use super::service::Service;
 use super::standby::StandbyLink;
 use crate::publish::Publisher;
 use crate::shard::CacheHandle;
-use crate::storage::port::{JournalPort, Wake};
 
 /// Maximum number of incoming replication connections that may be queued for the replication
 /// thread.

@@ -69,14 +69,15 @@ impl MemoryPressure {
         }
     }
 
+    /// Whether new HTTP clients are refused.
     #[inline]
-    pub(crate) fn refuses_http(&self) -> bool {
+    pub fn refuses_http(&self) -> bool {
         self.refuses_http.load(Relaxed)
     }
 
     /// One shard's part of [`MemoryLimits::http_unsent`].
     #[inline]
-    pub(crate) fn http_unsent_share(&self, shards: usize) -> usize {
+    pub fn http_unsent_share(&self, shards: usize) -> usize {
         /// One fast download never congests a shard.
         const MIN_BYTES: usize = 512 << 10;
 

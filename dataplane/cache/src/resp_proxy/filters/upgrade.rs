@@ -12,7 +12,7 @@ use std::os::fd::OwnedFd;
 
 use driver::conn::{Keyed, Table};
 use driver::{ConnKey, Driver, Event, Owner};
-use proxy::scripting::CommandFailure;
+use scripting::CommandFailure;
 use shards::time::Nanos;
 use store::number;
 

@@ -36,7 +36,6 @@ use crate::channel::ready::{IndexSet, ReadyFlag, ReadySet};
 use crate::channel::ring::{Either, ItemReceiver, ItemSender, item_ring};
 use crate::resp_server::GuardObserver;
 
-pub use super::endpoint::{DelayLine, MeshEndpoint};
 pub use delay::{CommandDelayLine, Delivery};
 pub use log::OperationLog;
 

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use driver::ConnKey;
-use proxy::scripting::{CommandFailure, MAX_REPLY_BYTES, ScriptWaiter};
+use scripting::{CommandFailure, MAX_REPLY_BYTES, ScriptWaiter};
 use shards::command::OwnedArgs;
 use shards::reply::Reply;
 use shards::time::Nanos;

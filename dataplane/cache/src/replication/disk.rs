@@ -12,13 +12,13 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use replication::{Checkpoint, DiskLatency};
+use storage::delay::{OperationTimer, clock};
+use storage::disk::is_shortage;
+use storage::port::{JournalCursor, JournalPort, JournalState};
 use store::journal::{Batches, Position};
 
 use super::batch_index::{BatchIndex, SharedRecords};
 use super::port::Shared;
-use crate::storage::delay::{OperationTimer, clock};
-use crate::storage::disk::is_shortage;
-use crate::storage::port::{JournalCursor, JournalPort, JournalState};
 
 /// The file name of the replication checkpoint in the data directory. A node that has this file
 /// waits for its cluster before it serves keys.

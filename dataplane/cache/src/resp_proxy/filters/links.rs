@@ -5,8 +5,8 @@ use std::io;
 
 use driver::conn::{Keyed, Table};
 use driver::{ConnKey, Driver, Event, Owner};
-use proxy::scripting::MAX_REPLY_BYTES;
 use replication::millis;
+use scripting::MAX_REPLY_BYTES;
 use shards::command::Availability;
 use shards::reply::Reply;
 use shards::time::Nanos;

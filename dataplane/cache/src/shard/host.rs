@@ -5,7 +5,7 @@
 use driver::Driver;
 use host_info::descriptors::Supply;
 use limit::managed::Outcome;
-use proxy::scripting::ScriptWaiter;
+use scripting::ScriptWaiter;
 use shards::command::Shard;
 use shards::time::{Nanos, Now};
 use store::tap::{TapBatch, TapPoll};
