@@ -76,11 +76,6 @@ impl ShardHandle {
         self.cache.key_bytes()
     }
 
-    /// See [`CacheHandle::unstored_bytes`].
-    pub fn unstored_bytes(&self) -> u64 {
-        self.cache.unstored_bytes()
-    }
-
     /// See [`CacheHandle::redis_client_bytes`].
     pub fn redis_client_bytes(node: &[Arc<Self>]) -> u64 {
         CacheHandle::redis_client_bytes(&Self::caches(node))

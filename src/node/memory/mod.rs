@@ -161,8 +161,8 @@ impl Watch {
 
         Sample {
             reading,
-            keys: self.sum(ShardHandle::key_bytes),
-            unstored: self.sum(ShardHandle::unstored_bytes),
+            keys: self.sum(|shard| shard.key_bytes()),
+            unstored: self.sum(|shard| shard.unstored_bytes()),
             limited_keys: self.sum(|shard| shard.limited_bytes.get()),
             caches: self.shards[0].response_cache.usage().used_bytes
                 + self.sum(|shard| shard.protocols.http.static_file_memory.get()),

@@ -1,6 +1,6 @@
 //! Public log targets. A target is a module path by default, but the crates in `controlplane/` all
-//! log as `controlplane`, and those in `dataplane/` as parts of `dataplane`, in the field `target` and
-//! in `--log-level`.
+//! log as `controlplane`, and `driver`, `proxy`, `storage` and `cache` as parts of `dataplane`, in the
+//! field `target` and in `--log-level`.
 
 use std::borrow::Cow;
 use std::fmt;

@@ -270,16 +270,19 @@ impl Conn {
     }
 
     /// Whether further requests may be parsed.
+    #[inline]
     pub(super) fn is_open(&self) -> bool {
         self.gate.is_open() && !self.over_output_limit && !self.awaits_journal
     }
 
     /// Whether queued requests may be executed.
+    #[inline]
     pub(super) fn can_continue(&self) -> bool {
         self.closing.is_none() && !self.over_output_limit
     }
 
     /// Adds the connection to `list`, at most once, to execute its queued requests.
+    #[inline]
     pub(super) fn make_runnable(&mut self, list: &mut Vec<ConnKey>) {
         if !std::mem::replace(&mut self.runnable, true) {
             list.push(self.key);
@@ -287,12 +290,14 @@ impl Conn {
     }
 
     /// Whether a request has to wait for earlier ones of this connection.
+    #[inline]
     pub(super) fn is_blocked(&self) -> bool {
         !self.queued.is_empty() || self.gate.is_busy()
     }
 
     /// Whether the connection still has cross-shard work pending, and so needs the shard's
     /// `CrossShard` state.
+    #[inline]
     pub(super) fn needs_queue(&self) -> bool {
         let waits = matches!(
             self.gate,

@@ -133,6 +133,7 @@ impl Commit {
         }
     }
 
+    #[inline]
     fn end_recorded_batch(&mut self, shard: &mut Shard, mesh: Option<&mut Mesh>, now: Now) {
         let mesh = mesh.filter(|_| shard.partition.key_shards() > 1);
         let may_end = mesh.is_none_or(|mesh| self.end_ordered_batch(shard, &mut mesh.log, now));
@@ -179,6 +180,7 @@ impl Commit {
     }
 
     /// The write-ahead log position of the node's latest batch of key changes.
+    #[inline]
     fn end(&self) -> Position {
         match (&self.port, &self.member) {
             (Some(port), _) => port.end(),
@@ -213,6 +215,7 @@ impl Commit {
 
     /// Whether a reply must wait for the disk. `end` is the write-ahead log position of the node's
     /// last change when the reply was built.
+    #[inline]
     fn awaits_disk(&self, end: Position, settings: &Settings) -> bool {
         let is_unwritten = |port: &JournalPort| port.written() < end;
         replies_wait(&self.held, settings)

@@ -27,7 +27,7 @@ const TICK_BUDGET: usize = 256;
 /// A shard's subscription to the node's settings.
 pub(super) struct ShardSettings {
     pub(super) subscriber: Subscriber<Settings>,
-    /// Whether the front has yet to follow a change.
+    /// Whether the host has yet to follow a change.
     pub(super) has_changed: bool,
 }
 

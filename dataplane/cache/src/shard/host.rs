@@ -56,7 +56,7 @@ pub struct DecidedThrottle {
     pub outcome: Outcome,
 }
 
-/// What the front has left for the Redis server.
+/// What the [`ShardHost`] has left for the Redis server.
 #[derive(Default)]
 pub struct Handover {
     /// The commands that can now reply.

@@ -146,6 +146,7 @@ impl OpenBatch {
     }
 
     /// Adds a request to the batch.
+    #[inline]
     pub fn push(&mut self, head: CommandInfo, args: &Args<'_>, reply_to: ReplyTo) {
         let request = self.batch.push(head, args, reply_to);
         for (n, blob) in args.blobs() {

@@ -169,6 +169,7 @@ impl CommandBatch {
     }
 
     /// Whether further requests should go into the next batch.
+    #[inline]
     pub fn is_full(&self) -> bool {
         self.requests() >= MAX_REQUESTS || self.bytes.len() >= MAX_BYTES
     }
@@ -236,6 +237,7 @@ impl CommandBatch {
     }
 
     /// Bytes and spans of a request's arguments.
+    #[inline]
     pub fn args(&self, head: &CommandHeader) -> (&[u8], &[Span]) {
         (&self.bytes, &self.spans[head.first_span as usize..][..head.spans as usize])
     }

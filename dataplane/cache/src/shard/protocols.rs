@@ -1,7 +1,7 @@
 //! The protocols of a shard's Redis clients, and the dispatch of events and messages to them.
 //!
 //! A new one needs a field here, a variant of [`Owner`], [`Service`] and [`Message`], and an arm in
-//! each `match`. Their work may be paused at any command. The proxies are the host's.
+//! each `match`. Their work may be paused at any command. The proxies are behind [`ShardHost`].
 
 #![forbid(unsafe_code)]
 
@@ -375,7 +375,7 @@ impl Protocols {
         self.resp.batch_returned();
     }
 
-    /// Takes over what the front has left for the Redis server and the filters' client.
+    /// Takes over what the host has left for the Redis server and the filters' client.
     pub(super) fn take_over<D: Driver>(&mut self, cx: &mut Context<'_, D>, handover: Handover) {
         for DecidedThrottle { id, bucket, outcome } in handover.throttles {
             self.resp.throttle_decided(cx, id, &bucket, &outcome);

@@ -1,7 +1,7 @@
 //! The cache's steps of one event loop iteration, and its part in the following sleep.
 //!
 //! ```text
-//! awake -> begin_turn -> handle_events -> take_over -> work -> end_turn -> wait -> park
+//! awake -> begin_turn -> handle_events -> take_over -> work -> end_turn -> wait -> must_not_park
 //! ```
 
 #![forbid(unsafe_code)]
@@ -31,11 +31,17 @@ pub struct LoopState {
 pub struct TurnStart {
     is_loading: bool,
     /// Whether another node or process decides when keys expire.
-    follows: bool,
-    /// If a snapshot has a step in this turn: whether that is its first, and the CPU time so far.
-    snapshot: Option<(bool, Nanos)>,
-    /// The bytes received and sent so far.
-    traffic: [u64; 2],
+    suspends_expiry: bool,
+    snapshot: Option<SnapshotStart>,
+    received_bytes: u64,
+    sent_bytes: u64,
+}
+
+/// The start of a turn in which a snapshot has a step.
+#[derive(Clone, Copy)]
+struct SnapshotStart {
+    is_first: bool,
+    cpu_before: Nanos,
 }
 
 /// The outcome of a turn's work on the cache.
@@ -47,8 +53,7 @@ pub struct CacheTurn {
 /// The CPU times of a turn with a step of a snapshot.
 #[derive(Clone, Copy)]
 struct SnapshotTurn {
-    is_first: bool,
-    cpu_before: Nanos,
+    start: SnapshotStart,
     step: Nanos,
 }
 
@@ -77,6 +82,7 @@ impl CacheServer {
         self.begin_placement(driver);
         self.begin_replication(driver, host);
         self.take_links(driver, host);
+        // The transfer of the eviction state reads this flag, so it is set first.
         self.shard.is_handing_over_keys = state.holds_keys;
         self.transfer_eviction_state();
         self.shard.memory_ceiling = self.node[0].memory_pressure.key_ceiling();
@@ -88,9 +94,13 @@ impl CacheServer {
 
         TurnStart {
             is_loading,
-            follows: self.follows_primary() || state.holds_keys,
-            snapshot: self.commit.snapshot_turn().map(|first| (first, driver.cpu_time())),
-            traffic: [self.stats.received_bytes.get(), self.stats.sent_bytes.get()],
+            suspends_expiry: self.follows_primary() || state.holds_keys,
+            snapshot: self
+                .commit
+                .snapshot_turn()
+                .map(|is_first| SnapshotStart { is_first, cpu_before: driver.cpu_time() }),
+            received_bytes: self.stats.received_bytes.get(),
+            sent_bytes: self.stats.sent_bytes.get(),
         }
     }
 
@@ -130,7 +140,7 @@ impl CacheServer {
         self.redis_acceptor.waiting()
     }
 
-    /// Takes over what the front has left for the Redis server, and admits new Redis clients.
+    /// Takes over what the host has left for the Redis server, and admits new Redis clients.
     #[inline]
     pub fn take_over(
         &mut self,
@@ -173,7 +183,7 @@ impl CacheServer {
         cx.flush_mesh();
 
         let is_rebalancing = protocols.is_rebalancing();
-        let tick = match (start.is_loading, start.follows || is_rebalancing) {
+        let tick = match (start.is_loading, start.suspends_expiry || is_rebalancing) {
             (true, _) => NextTick::Idle,
             (_, true) => cx.release_memory(),
             _ => cx.tick(protocols.expiry_limit_us()),
@@ -183,7 +193,7 @@ impl CacheServer {
             cx.shard.publish_memory_usage(); // expiry may have made room for other shards
         }
         cx.node[usize::from(cx.shard.id.0)].limited_bytes.set(cx.shard.memory_for_limit());
-        cx.shard.measure(cx.now, start.traffic);
+        cx.shard.measure(cx.now, [start.received_bytes, start.sent_bytes]);
 
         // The snapshot step follows expiry, so that it sees those deletions.
         let step = start.snapshot.map(|_| cx.driver.cpu_time());
@@ -191,10 +201,7 @@ impl CacheServer {
             protocols.wait_for_slot(slot);
         }
         let step = step.map(|before| cx.driver.cpu_time().since(before));
-        let snapshot = start
-            .snapshot
-            .zip(step)
-            .map(|((is_first, cpu_before), step)| SnapshotTurn { is_first, cpu_before, step });
+        let snapshot = start.snapshot.zip(step).map(|(start, step)| SnapshotTurn { start, step });
         self.now = cx.now;
 
         self.answer_inspection(host);
@@ -205,8 +212,9 @@ impl CacheServer {
     #[inline]
     pub fn end_turn(&mut self, driver: &impl Driver, turn: &CacheTurn, start: Nanos, end: Nanos) {
         self.protocols.end_turn(start, end);
-        if let Some(SnapshotTurn { is_first, cpu_before, step }) = turn.snapshot {
-            self.note_snapshot_turn(is_first, step, driver.cpu_time().since(cpu_before));
+        if let Some(snapshot) = turn.snapshot {
+            let took = driver.cpu_time().since(snapshot.start.cpu_before);
+            self.note_snapshot_turn(snapshot.start.is_first, snapshot.step, took);
         }
         if let Some(monitor) = &mut self.load_monitor {
             monitor.end_turn(&self.shard, &self.node, driver, end);

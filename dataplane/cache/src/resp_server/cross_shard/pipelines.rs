@@ -39,6 +39,7 @@ pub(in crate::resp_server) enum Lookahead {
 }
 
 /// Whether a client's commands over several shards, and its transactions, may join a group.
+#[inline]
 pub(super) fn may_join_group(shard: &Shard, session: &Session) -> bool {
     shard.partition.key_shards() > 1
         && session.mode == ServerMode::Standalone
@@ -48,6 +49,7 @@ pub(super) fn may_join_group(shard: &Shard, session: &Session) -> bool {
 
 /// Whether a pipeline may begin with a read. During a long script it does not, since a part gets BUSY
 /// as a whole.
+#[inline]
 fn may_lead_with_read(shard: &Shard, node: &[Arc<CacheHandle>], spec: &CommandSpec) -> bool {
     shard.partition.key_shards() > 1
         && spec.flags.has(Flags::READONLY)
@@ -56,6 +58,7 @@ fn may_lead_with_read(shard: &Shard, node: &[Arc<CacheHandle>], spec: &CommandSp
 
 /// Whether the first request is for another shard, and a later request for a different shard would
 /// have to wait for it. `entries` is the rest of `batch`.
+#[inline]
 fn starts_with_remote_request(
     shard: &Shard,
     node: &[Arc<CacheHandle>],
@@ -92,6 +95,7 @@ fn may_pipeline_script(
 
 /// Where a request runs, if it may be part of a pipeline. A write of a key with blocked clients
 /// runs alone, so that its home serves them before the next one.
+#[inline]
 fn destination(
     shard: &Shard,
     node: &[Arc<CacheHandle>],

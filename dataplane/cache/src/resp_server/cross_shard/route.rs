@@ -701,6 +701,7 @@ pub(in crate::resp_server) fn note_command(
 
 /// Whether a command must be ordered like a write. PUBLISH counts, since a subscriber may read what
 /// was written before it.
+#[inline]
 pub(in crate::resp_server) fn is_write(spec: &CommandSpec) -> bool {
     spec.may_write() || spec.flags.has(Flags::PUBSUB)
 }

@@ -172,11 +172,13 @@ impl SpareSpans {
     const MAX_ARGS: usize = 4_096;
     const MAX_REQUESTS: usize = 64;
 
+    #[inline]
     pub(in crate::resp_server) fn take(&mut self) -> Vec<Span> {
         self.0.pop().unwrap_or_else(|| Vec::with_capacity(Self::ARGS))
     }
 
     /// Returns an empty list to the pool.
+    #[inline]
     pub(in crate::resp_server) fn put(&mut self, spans: Vec<Span>) {
         debug_assert!(spans.is_empty(), "no request is under way");
         if self.0.len() < Self::MAX_REQUESTS && spans.capacity() <= Self::MAX_ARGS {

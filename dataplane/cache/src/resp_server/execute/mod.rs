@@ -25,6 +25,7 @@ use batch::{Batch, BatchEntry, CHUNK, Source};
 use driver::{ConnKey, Driver};
 use node_view::traffic;
 
+#[inline]
 fn chunk_of(queue: &mut [BatchEntry], n: usize) -> &mut [BatchEntry] {
     let end = queue.len().min((n + 1) * CHUNK);
     &mut queue[n * CHUNK..end]
@@ -154,6 +155,7 @@ impl RespServer {
     }
 
     /// Drops the part of a connection's buffered input whose requests have been executed.
+    #[inline]
     fn forget_executed(&mut self, key: ConnKey) {
         let Some(conn) = self.conns.get(key) else { return };
         let consumed = std::mem::take(&mut conn.consumed);

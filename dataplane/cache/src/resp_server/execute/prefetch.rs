@@ -37,6 +37,7 @@ impl Prefetcher {
         Self { throttle: lookup(b"cl.throttle") }
     }
 
+    #[inline]
     pub(super) fn prefetch_index(&self, shard: &Shard, chunk: &[BatchEntry]) {
         let mut runs_here = runs_here(shard);
         for entry in chunk.iter().filter(|entry| runs_here(entry)) {
@@ -48,6 +49,7 @@ impl Prefetcher {
         }
     }
 
+    #[inline]
     pub(super) fn prefetch_entries(&self, shard: &Shard, chunk: &mut [BatchEntry]) {
         let mut runs_here = runs_here(shard);
         for entry in chunk.iter_mut().filter(|entry| runs_here(entry)) {

@@ -12,6 +12,7 @@ use crate::shard::Context;
 
 impl Conn {
     /// Whether all earlier requests have had their replies sent, and no push can come among the next.
+    #[inline]
     fn is_settled(&self) -> bool {
         self.reply.is_empty()
             && self.order.is_empty()

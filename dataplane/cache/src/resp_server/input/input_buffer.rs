@@ -145,6 +145,7 @@ impl Input {
     }
 
     /// Buffers bytes that cannot be parsed or executed yet.
+    #[inline]
     pub(in crate::resp_server) fn keep(&mut self, pool: &mut Pool, bytes: &[u8]) {
         if self.unread.capacity() == 0 {
             self.unread = pool.take();
@@ -171,6 +172,7 @@ impl Input {
     }
 
     /// Drops the first `executed` bytes. No batched request may still reference `unread`.
+    #[inline]
     pub(in crate::resp_server) fn compact(&mut self, executed: usize) {
         if executed == 0 {
             return;

@@ -40,6 +40,7 @@ pub(in crate::resp_server) enum Parsed {
     BatchFull,
 }
 
+#[inline]
 fn limits(conn: &Conn, settings: &Settings) -> ParserLimits {
     if conn.session.authenticated {
         let bulk = settings.proto_max_bulk_len;
