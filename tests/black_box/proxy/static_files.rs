@@ -253,6 +253,32 @@ fn a_truncated_file_ends_its_response(driver: &str) {
 }
 
 #[test]
+#[ignore = "ci: slow"]
+fn the_request_after_a_deployment_gets_the_new_files() {
+    let dir = site(&["1/a", "1/b", "2/a", "2/b", "3/a"]);
+    symlink("1", dir.path("current")).expect("a link");
+    let root = format!("file://{}", dir.path("current").display());
+    let node = Node::start_with(Options::default().arg("--proxy").arg(root));
+
+    // Only the lookups of files that are two seconds old are reused.
+    let written = fs::metadata(dir.path("3/a")).expect("metadata").ctime();
+    eventually("the files have settled", LIMIT, || {
+        UNIX_EPOCH.elapsed().expect("a time").as_secs() > written as u64 + 2
+    });
+
+    for (release, expected) in [("2", ["2/a", "2/b"]), ("3", ["3/a", "404"]), ("1", ["1/a", "1/b"])]
+    {
+        for path in ["/a", "/b"].repeat(3) {
+            summary(&node, path);
+        }
+
+        symlink(release, dir.path("next")).expect("a link");
+        fs::rename(dir.path("next"), dir.path("current")).expect("rename");
+        assert_eq!(["/a", "/b"].map(|path| summary(&node, path)), expected);
+    }
+}
+
+#[test]
 fn a_compressed_file_has_the_same_response_until_it_changes() {
     let dir = Folder::new();
     dir.write("a.txt", &"old ".repeat(1_000));

@@ -2,6 +2,8 @@
 
 use std::collections::{HashMap, VecDeque};
 
+use base::time::Now;
+
 use super::Lookup;
 use crate::exchange::ExchangeId;
 
@@ -9,9 +11,23 @@ use crate::exchange::ExchangeId;
 #[derive(Debug, Default)]
 pub(super) struct Followers {
     /// The waiting requests, by the ID of their lookup.
-    waiting: HashMap<u64, Vec<ExchangeId>>,
+    waiting: HashMap<u64, Group>,
     waiting_count: usize,
     ready: VecDeque<(ExchangeId, Lookup)>,
+}
+
+#[derive(Debug, Default)]
+struct Group {
+    /// The requests that arrived before the lookup began. Its result is recent enough for them.
+    early: Vec<ExchangeId>,
+    late: Option<LateFollowers>,
+}
+
+/// The requests that arrived after their lookup had begun, and so perhaps after a change of its file.
+#[derive(Debug)]
+pub(super) struct LateFollowers {
+    pub(super) exchanges: Vec<ExchangeId>,
+    pub(super) last_arrival: Now,
 }
 
 impl Followers {
@@ -19,17 +35,40 @@ impl Followers {
         self.waiting_count
     }
 
-    pub(super) fn join(&mut self, lookup_id: u64, exchange: ExchangeId) {
-        self.waiting.entry(lookup_id).or_default().push(exchange);
+    /// Adds a request to a lookup that has already begun.
+    pub(super) fn join(&mut self, lookup_id: u64, exchange: ExchangeId, now: Now) {
+        let group = self.waiting.entry(lookup_id).or_default();
+        let late =
+            group.late.get_or_insert(LateFollowers { exchanges: Vec::new(), last_arrival: now });
+
+        late.exchanges.push(exchange);
+        late.last_arrival = now;
         self.waiting_count += 1;
     }
 
-    /// Gives the result of a lookup to all of its followers.
-    pub(super) fn complete(&mut self, lookup_id: u64, lookup: &Lookup) {
-        let Some(exchanges) = self.waiting.remove(&lookup_id) else { return };
+    /// Adds requests to a lookup that has yet to begin.
+    pub(super) fn join_early(&mut self, lookup_id: u64, exchanges: Vec<ExchangeId>) {
+        self.waiting_count += exchanges.len();
+        self.waiting.entry(lookup_id).or_default().early.extend(exchanges);
+    }
 
-        self.waiting_count -= exchanges.len();
-        self.ready.extend(exchanges.into_iter().map(|exchange| (exchange, lookup.clone())));
+    /// Gives the result of a lookup to its followers. If it is no longer current, the late ones are
+    /// returned instead, and need another lookup.
+    pub(super) fn complete(
+        &mut self,
+        lookup_id: u64,
+        lookup: &Lookup,
+        is_current: impl FnOnce() -> bool,
+    ) -> Option<LateFollowers> {
+        let Group { mut early, mut late } = self.waiting.remove(&lookup_id)?;
+        self.waiting_count -= early.len() + late.as_ref().map_or(0, |late| late.exchanges.len());
+
+        if let Some(late) = late.take_if(|_| is_current()) {
+            early.extend(late.exchanges);
+        }
+        self.ready.extend(early.into_iter().map(|exchange| (exchange, lookup.clone())));
+
+        late
     }
 
     pub(super) fn pop_ready(&mut self) -> Option<(ExchangeId, Lookup)> {

@@ -3,7 +3,7 @@
 //! A lookup has the same result as long as all of these hold:
 //!
 //! - The root and the protected paths lead to the same places ([`ResolvedRoot`]).
-//!   A file thread checks that.
+//!   A file thread checks that, and each request checks a root that is a link with its probes.
 //! - The file's path has no symbolic link, and leads to the same [`Version`].
 //! - Its directory has the same version, so that no sibling or index file has appeared. One check of
 //!   that holds as long as the scope before it.
@@ -38,6 +38,8 @@ const OPEN_NS: u64 = 10_000;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ResolvedRoot {
     pub(super) real_root: Arc<Path>,
+    /// Whether the configured path differs from `real_root`, and so may lead elsewhere at any time.
+    pub(super) is_indirect: bool,
     pub(super) policy_generation: u64,
 }
 
@@ -73,6 +75,8 @@ pub(super) struct Reopened {
     pub(super) checked: Nanos,
     /// The time since the file was last opened.
     pub(super) idle: Nanos,
+    /// Whether the file was opened by another path than the configured one.
+    pub(super) is_indirect: bool,
 }
 
 /// The known files of one shard.
@@ -179,7 +183,12 @@ impl KnownFiles {
         base::spend(OPEN_NS * (1 + file.encoded.len() as u64));
         let asset = self.opener.open_asset(file, &mut current.directories)?;
         let idle = now.since(std::mem::replace(&mut slot.last_used, now));
-        Some(Reopened { asset, checked: current.checked, idle })
+        Some(Reopened {
+            asset,
+            checked: current.checked,
+            idle,
+            is_indirect: current.scope.is_indirect,
+        })
     }
 
     pub(super) fn sweep(&mut self, now: Nanos) {

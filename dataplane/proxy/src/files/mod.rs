@@ -1,7 +1,8 @@
 //! A shard's access to static files: a cache of recent lookups in front of its file threads.
 //!
-//! The shard itself never waits for a disk. It opens a [`known`] file if the kernel has it cached.
-//! Any other request waits for a thread, and is resumed with the [`Completion`].
+//! The shard itself never waits for a disk. It reuses a lookup whose [`probes`] hold, and opens a
+//! [`known`] file if the kernel has it cached. Any other request waits for a thread, and is resumed
+//! with the [`Completion`].
 
 mod asset;
 mod beneath;
@@ -15,6 +16,7 @@ mod media_types;
 mod open;
 mod open_file;
 mod page_cache;
+mod probes;
 mod search;
 #[cfg(test)]
 mod tests;
@@ -35,15 +37,17 @@ pub(super) use open_file::OpenFile;
 
 use super::error::ProxyError;
 use super::exchange::ExchangeId;
+use super::views::ClientRequest;
 use compressed::CompressedFiles;
-use followers::Followers;
+use followers::{Followers, LateFollowers};
 use known::KnownFiles;
 use open::MAX_MEMORY_BYTES;
 use open_file::Version;
+use probes::{Probes, Reuse};
 use search::SearchResult;
 use workers::{Done, Job, LookupRequest, Workers};
 
-/// How long a static file lookup is cached, and so how long a changed file can go unnoticed.
+/// How long a static file lookup is cached, and so how long a change that its probes miss can go unnoticed.
 const VALIDITY: Nanos = Nanos(200 * Nanos::MILLISECOND.0);
 /// How long new requests may join a running lookup. Together with `MAX_POLICY_AGE`, it must not
 /// exceed [`VALIDITY`].
@@ -83,6 +87,16 @@ pub(super) enum Lookup {
     Failed(ProxyError),
 }
 
+/// The request for which a file is looked up.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Requester {
+    exchange: ExchangeId,
+    now: Now,
+    /// Whether a backend has responded to the request. It may just have written the file, so the
+    /// request gets a lookup of its own.
+    follows_response: bool,
+}
+
 /// The result of a file thread's job, delivered to the waiting exchange.
 pub(super) enum Completion {
     Lookup(Lookup),
@@ -116,17 +130,30 @@ pub(super) struct Files {
 
 #[derive(Debug)]
 struct Entry {
-    lookup: Lookup,
+    /// `None` if the result cannot be reused. The entry then only lets requests share a lookup.
+    reusable: Option<Reusable>,
     expires: Nanos,
     refresh: Option<Refresh>,
     bytes: usize,
 }
 
-/// The latest lookup in progress for an expired [`Entry`].
+#[derive(Debug)]
+struct Reusable {
+    lookup: Lookup,
+    reuse: Reuse,
+}
+
+/// The latest lookup in progress for an outdated [`Entry`].
 #[derive(Clone, Copy, Debug)]
 struct Refresh {
     lookup_id: u64,
     started: Nanos,
+}
+
+impl Requester {
+    pub(super) fn new(request: &ClientRequest<'_>, exchange: ExchangeId, now: Now) -> Self {
+        Self { exchange, now, follows_response: !request.previous_response.0.is_empty() }
+    }
 }
 
 impl Files {
@@ -152,69 +179,97 @@ impl Files {
         }
     }
 
-    /// Returns the cached lookup of a file name, or starts a lookup whose result is delivered to
-    /// `exchange`.
+    /// Returns the result of a lookup that is still current, or starts a lookup whose result is
+    /// delivered to the requester.
     pub(super) fn look_up(
         &mut self,
         root: &Arc<Root>,
         name: &[u8],
-        exchange: ExchangeId,
-        now: Now,
+        requester: Requester,
     ) -> Option<Lookup> {
+        let Requester { exchange, now, follows_response } = requester;
         self.compressed.now = now.mono;
         self.key.clear();
         self.key.extend_from_slice(&root.id.to_ne_bytes());
         self.key.extend_from_slice(name);
-        if let Some(Entry { lookup, expires, .. }) = self.cache.get(&self.key[..])
-            && now.mono < *expires
-        {
-            return Some(lookup.clone());
-        }
 
-        let hash = self.cache.hasher().hash_one(&self.key[..]);
-        let source_len = self.compressed.source_len(hash);
-        let wants_checksum = source_len.is_some_and(|len| len > MAX_MEMORY_BYTES);
-        if !wants_checksum && let Some(lookup) = self.reopen(root, hash, now.mono) {
-            return Some(lookup);
+        let mut refresh = None;
+        if !follows_response {
+            if let Some(entry) = self.cache.get(&self.key[..]) {
+                if let Some(lookup) = entry.current_lookup(now.mono) {
+                    return Some(lookup.clone());
+                }
+                refresh = entry.refresh;
+            }
+            if let Some(lookup) = self.reopen(root, name, now.mono) {
+                return Some(lookup);
+            }
         }
 
         if self.workers.queue.len() + self.followers.waiting_count() >= MAX_QUEUED_JOBS {
             return Some(Lookup::Failed(ProxyError::FilesBusy));
         }
 
-        let id = self.last_lookup_id + 1;
-        if let Some(entry) = self.cache.get_mut(&self.key[..]) {
-            if let Some(refresh) = entry.refresh
-                && now.mono < refresh.started.after(SHARING_INTERVAL)
-            {
-                self.followers.join(refresh.lookup_id, exchange);
-                return None;
-            }
-            entry.refresh = Some(Refresh { lookup_id: id, started: now.mono });
+        match refresh.filter(|refresh| now.mono < refresh.started.after(SHARING_INTERVAL)) {
+            Some(refresh) => self.followers.join(refresh.lookup_id, exchange, now),
+            None => _ = self.start_lookup(root.clone(), self.key[..].into(), exchange, now),
         }
-
-        self.last_lookup_id = id;
-        self.workers.queue.push_back(Job::LookUp(LookupRequest {
-            id,
-            exchange,
-            root: root.clone(),
-            key: self.key[..].into(),
-            started: now,
-            wants_record: root.is_served && self.known.is_supported(),
-            wants_checksum,
-            is_retry: false,
-        }));
         None
     }
 
+    /// Queues a lookup for a file thread, and returns its ID.
+    fn start_lookup(
+        &mut self,
+        root: Arc<Root>,
+        key: Box<[u8]>,
+        exchange: ExchangeId,
+        now: Now,
+    ) -> u64 {
+        self.last_lookup_id += 1;
+        let id = self.last_lookup_id;
+        if let Some(entry) = self.cache.get_mut(&key) {
+            entry.refresh = Some(Refresh { lookup_id: id, started: now.mono });
+        }
+
+        let wants_record = root.is_served && self.known.is_supported();
+        let wants_checksum = self.wants_checksum(self.cache.hasher().hash_one(&key[..]));
+        self.workers.queue.push_back(Job::LookUp(LookupRequest {
+            id,
+            exchange,
+            root,
+            key,
+            started: now,
+            wants_record,
+            wants_checksum,
+            is_retry: false,
+        }));
+        id
+    }
+
+    /// Whether a large file has compressed copies, which are only served for a matching checksum.
+    fn wants_checksum(&mut self, hash: u64) -> bool {
+        self.compressed.source_len(hash).is_some_and(|len| len > MAX_MEMORY_BYTES)
+    }
+
     /// Opens the known file of `self.key` on the shard.
-    fn reopen(&mut self, root: &Root, hash: u64, now: Nanos) -> Option<Lookup> {
+    fn reopen(&mut self, root: &Root, name: &[u8], now: Nanos) -> Option<Lookup> {
+        let hash = self.cache.hasher().hash_one(&self.key[..]);
+        if self.wants_checksum(hash) {
+            return None;
+        }
+
         let descriptors = self.max_open.saturating_sub(self.open.len() + self.closing);
         let reopened = self.known.reopen(root.id, &self.key, hash, descriptors, now)?;
 
+        let probes = || Probes::of_asset(root, name, &reopened.asset);
+        if reopened.is_indirect && !probes().are_current() {
+            return None;
+        }
+        let reuse = (reopened.idle < HOT_INTERVAL).then(|| Reuse::IfCurrent(probes()));
+
         let lookup = self.adopt(reopened.asset, hash);
-        if reopened.idle < HOT_INTERVAL {
-            self.store(self.key[..].into(), &lookup, reopened.checked);
+        if reuse.is_some() {
+            self.store(self.key[..].into(), &lookup, reuse, reopened.checked);
         }
         Some(lookup)
     }
@@ -310,9 +365,23 @@ impl Files {
         self.known.set_file(hash, found.known, request.started.mono);
 
         let lookup = found.asset.map_or_else(|other| other, |asset| self.adopt(asset, hash));
-        self.store(request.key, &lookup, found.checked);
-        self.followers.complete(request.id, &lookup);
+        let is_current = || found.reuse.as_ref().is_some_and(Reuse::is_allowed);
+        let unserved = self.followers.complete(request.id, &lookup, is_current);
+
+        let repeated = unserved.map(|followers| (followers, request.key.clone()));
+        self.store(request.key, &lookup, found.reuse, found.checked);
+        if let Some((followers, key)) = repeated {
+            self.repeat_lookup(request.root, key, followers);
+        }
         lookup
+    }
+
+    /// Starts one lookup for the followers that could not use the result of the previous one.
+    fn repeat_lookup(&mut self, root: Arc<Root>, key: Box<[u8]>, mut followers: LateFollowers) {
+        let Some(exchange) = followers.exchanges.pop() else { return };
+
+        let id = self.start_lookup(root, key, exchange, followers.last_arrival);
+        self.followers.join_early(id, followers.exchanges);
     }
 
     /// Registers a static file's open descriptors in the file cache. A file that is already open
@@ -340,29 +409,27 @@ impl Files {
         Lookup::File(asset.into())
     }
 
-    fn store(&mut self, key: Box<[u8]>, lookup: &Lookup, checked: Nanos) {
+    fn store(&mut self, key: Box<[u8]>, lookup: &Lookup, reuse: Option<Reuse>, checked: Nanos) {
         let old = self.cache.remove(&key);
         self.cached_bytes -= old.as_ref().map_or(0, |entry| entry.bytes);
-        let (mut bytes, mut has_descriptor) = (key.len(), false);
-        if let Lookup::File(asset) = lookup {
-            for representation in asset.encoded.iter().chain([&asset.identity]) {
-                match &representation.content {
-                    Content::Memory(content) => bytes += content.len(),
-                    Content::File(_) => has_descriptor = true,
-                }
-            }
-        }
+
+        let reusable = reuse.map(|reuse| Reusable { lookup: lookup.clone(), reuse });
+        let bytes = key.len() + reusable.as_ref().map_or(0, Reusable::heap_bytes);
+
         // Half of the descriptors stay available for responses.
+        let has_descriptor = reusable.as_ref().is_some_and(Reusable::has_descriptor);
         let lacks_descriptors = has_descriptor && self.open.len() > self.max_open / 2;
+        let is_renewed = old.is_some_and(|entry| entry.reusable.is_some());
+
         if self.cache.len() < MAX_ENTRIES
             && self.cached_bytes + bytes <= MAX_CACHED_BYTES
             && self.bytes() + bytes <= self.max_bytes
-            && (old.is_some() || !lacks_descriptors)
+            && (is_renewed || !lacks_descriptors)
             && !matches!(lookup, Lookup::Failed(_))
         {
-            let (lookup, expires) = (lookup.clone(), checked.after(VALIDITY));
+            let expires = checked.after(VALIDITY);
             self.cached_bytes += bytes;
-            self.cache.insert(key, Entry { lookup, expires, refresh: None, bytes });
+            self.cache.insert(key, Entry { reusable, expires, refresh: None, bytes });
         }
     }
 
@@ -401,5 +468,36 @@ impl Files {
         if !unused.is_empty() {
             self.workers.queue.push_front(Job::Close(unused));
         }
+    }
+}
+
+impl Entry {
+    fn current_lookup(&self, now: Nanos) -> Option<&Lookup> {
+        let reusable = self.reusable.as_ref()?;
+        (now < self.expires && reusable.reuse.is_allowed()).then_some(&reusable.lookup)
+    }
+}
+
+impl Reusable {
+    fn heap_bytes(&self) -> usize {
+        let sizes = self.contents().map(|content| match content {
+            Content::Memory(bytes) => bytes.len(),
+            Content::File(_) => 0,
+        });
+        sizes.sum::<usize>() + self.reuse.heap_bytes()
+    }
+
+    fn has_descriptor(&self) -> bool {
+        self.contents().any(|content| matches!(content, Content::File(_)))
+    }
+
+    fn contents(&self) -> impl Iterator<Item = &Content> {
+        let asset = match &self.lookup {
+            Lookup::File(asset) => Some(asset),
+            _ => None,
+        };
+        let files =
+            asset.into_iter().flat_map(|asset| asset.encoded.iter().chain([&asset.identity]));
+        files.map(|file| &file.content)
     }
 }

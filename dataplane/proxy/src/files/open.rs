@@ -148,11 +148,24 @@ impl Root {
         Ok(Asset::new(media_type(self.path.as_os_str().as_bytes()), None, identity, Vec::new()))
     }
 
+    /// The configured path of a file, or of the root itself for an empty name.
+    pub(super) fn path_of(&self, name: &[u8]) -> PathBuf {
+        if name.is_empty() { self.path.clone() } else { self.path.join(OsStr::from_bytes(name)) }
+    }
+
     fn flags(&self) -> OFlags {
         if self.is_served { READ_FLAGS } else { LOCATE_FLAGS }
     }
 
-    fn is_hidden(&self, name: &[u8]) -> bool {
+    /// Whether `hide` covers a file, or the original of which it is a precompressed sibling.
+    pub(super) fn is_hidden(&self, name: &[u8]) -> bool {
+        let mut encodings = self.precompressed.iter();
+        let original = encodings.find_map(|encoding| name.strip_suffix(extension(*encoding)));
+
+        self.matches_hide(name) || original.is_some_and(|original| self.matches_hide(original))
+    }
+
+    fn matches_hide(&self, name: &[u8]) -> bool {
         self.access.hidden.iter().any(|hidden| match hidden.strip_prefix('/') {
             Some(path) => Path::new(OsStr::from_bytes(name)).starts_with(path),
             None => name.split(|it| *it == b'/').any(|it| matches_wildcard(hidden.as_bytes(), it)),
@@ -193,8 +206,14 @@ impl Root {
         }
         let name = if name.is_empty() { b"." } else { name };
         let (path, targets) = (self.path.join(OsStr::from_bytes(name)), &self.access.link_targets);
-        let file = match beneath::open(root.as_fd(), name, self.flags()) {
-            Err(Errno::XDEV) if !targets.is_empty() => links::open(&path, targets, self.flags()),
+        let open = |flags| match beneath::open(root.as_fd(), name, flags) {
+            Err(Errno::XDEV) if !targets.is_empty() => links::open(&path, targets, flags),
+            opened => opened,
+        };
+
+        let file = match open(self.flags()) {
+            // A directory that may be entered but not listed can still have an index file.
+            Err(Errno::ACCESS) => open(LOCATE_FLAGS | OFlags::DIRECTORY).or(Err(Errno::ACCESS)),
             opened => opened,
         };
         let file = File::from(file.map_err(failure)?);

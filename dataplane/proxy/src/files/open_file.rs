@@ -6,8 +6,8 @@ use std::io::IoSliceMut;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, MetadataExt};
 
-use rustix::fs::{AtFlags, StatxFlags, StatxTimestamp, fstatfs, statx};
-use rustix::io::{ReadWriteFlags, preadv2};
+use rustix::fs::{AtFlags, FileType, StatxFlags, StatxTimestamp, fstatfs, makedev, statx};
+use rustix::io::{Errno, ReadWriteFlags, preadv2};
 use zlib_rs::crc32::crc32;
 
 use super::changes::Watch;
@@ -49,6 +49,7 @@ pub(super) enum FileSystem {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Version {
     inode: (u64, u64),
+    pub(super) is_directory: bool,
     pub(super) len: u64,
     pub(super) modified: (i64, i64),
     /// The inode's change time, which a program cannot set back.
@@ -74,10 +75,31 @@ impl Version {
     pub(super) fn of(metadata: &Metadata) -> Self {
         Self {
             inode: (metadata.dev(), metadata.ino()),
+            is_directory: metadata.is_dir(),
             len: metadata.len(),
             modified: (metadata.mtime(), metadata.mtime_nsec()),
             changed: (metadata.ctime(), metadata.ctime_nsec()),
         }
+    }
+
+    /// The version of an open file as the kernel has it cached, without disk or network I/O.
+    pub(super) fn cached(file: impl AsFd) -> Result<Self, Errno> {
+        let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
+        let stat = statx(file, c"", flags, StatxFlags::BASIC_STATS)?;
+
+        let time = |it: StatxTimestamp| (it.tv_sec, i64::from(it.tv_nsec));
+        Ok(Self {
+            inode: (makedev(stat.stx_dev_major, stat.stx_dev_minor), stat.stx_ino),
+            is_directory: FileType::from_raw_mode(stat.stx_mode.into()).is_dir(),
+            len: stat.stx_size,
+            modified: time(stat.stx_mtime),
+            changed: time(stat.stx_ctime),
+        })
+    }
+
+    /// Whether both are versions of one inode. A new directory can get the number of a removed file.
+    pub(super) fn is_same_inode(self, other: Self) -> bool {
+        self.inode == other.inode && self.is_directory == other.is_directory
     }
 }
 
@@ -167,16 +189,9 @@ impl OpenFile {
     }
 
     fn current_version(&self) -> Version {
-        let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
-        let mask = StatxFlags::SIZE | StatxFlags::MTIME | StatxFlags::CTIME;
-        let time = |it: StatxTimestamp| (it.tv_sec, i64::from(it.tv_nsec));
-        match statx(&self.file, c"", flags, mask) {
-            Ok(now) => Version {
-                len: now.stx_size,
-                modified: time(now.stx_mtime),
-                changed: time(now.stx_ctime),
-                ..self.version
-            },
+        match Version::cached(&self.file) {
+            // An overlay can give a file another inode number when it copies the file up.
+            Ok(now) => Version { inode: self.version.inode, ..now },
             // Older container profiles forbid `statx`.
             Err(_) => self.file.metadata().map_or(self.version, |now| Version::of(&now)),
         }

@@ -6,7 +6,6 @@ use std::fs::{self, File, Metadata};
 use std::io::ErrorKind;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -15,6 +14,7 @@ use base::time::Nanos;
 
 use super::known::{KnownFile, ResolvedRoot, Variant};
 use super::open_file::{FileSystem, Version};
+use super::probes::Reuse;
 use super::workers::LookupRequest;
 use super::{Asset, Lookup, Representation, VALIDITY, extension};
 use crate::path_policy::{PathError, PolicySnapshot, path_of};
@@ -70,6 +70,8 @@ pub(super) struct SearchResult {
     pub(super) asset: Result<Asset, Lookup>,
     /// The time of the oldest check that the result depends on.
     pub(super) checked: Nanos,
+    /// `None` if only the requests that were waiting when the lookup began may use the result.
+    pub(super) reuse: Option<Reuse>,
     pub(super) scope: Option<ResolvedRoot>,
     pub(super) known: Option<KnownFile>,
 }
@@ -87,11 +89,14 @@ impl RootTarget {
 impl<'a> Search<'a> {
     pub(super) fn run(request: &'a LookupRequest) -> SearchResult {
         let mut search = Self { request, root: None };
-        let mut asset = request.root.look_up(&mut search, &request.key[size_of::<u64>()..]);
+        let name = &request.key[size_of::<u64>()..];
+        let mut asset = request.root.look_up(&mut search, name);
+        let reuse = Reuse::of(&request.root, name, &asset, |version| search.is_settled(version));
 
         let root = search.root.take();
         let checked = root.as_ref().map_or(request.started.mono, |root| root.checked);
         let scope = root.filter(|_| request.wants_record).map(|root| ResolvedRoot {
+            is_indirect: root.real_path != request.root.path_of(b""),
             real_root: root.real_path.into(),
             policy_generation: root.snapshot.generation,
         });
@@ -100,7 +105,7 @@ impl<'a> Search<'a> {
             _ => None,
         };
 
-        SearchResult { asset, checked, scope, known }
+        SearchResult { asset, checked, reuse, scope, known }
     }
 
     /// Records the root's open directory.
@@ -131,7 +136,7 @@ impl<'a> Search<'a> {
         opened_as: &Path,
     ) -> Result<AllowedPath, PathError> {
         if let Some(root) = &self.root
-            && self.is_settled(metadata)
+            && self.is_settled(Version::of(metadata))
             && let Ok(real_path) = root.snapshot.policy.check_open(file, metadata, opened_as)
             && real_path == root.real_path.join(OsStr::from_bytes(name))
         {
@@ -144,8 +149,8 @@ impl<'a> Search<'a> {
     }
 
     /// Whether an inode had been unchanged for a while when the lookup began.
-    fn is_settled(&self, metadata: &Metadata) -> bool {
-        metadata.ctime().saturating_add(SETTLING_SECONDS)
+    fn is_settled(&self, version: Version) -> bool {
+        version.changed.0.saturating_add(SETTLING_SECONDS)
             <= self.request.started.unix_seconds() as i64
     }
 
@@ -155,8 +160,8 @@ impl<'a> Search<'a> {
         let encoded = asset.encoded.iter().map(variant).collect::<Option<_>>()?;
         let path = asset.identity.location.take()?.path;
 
-        let directory = fs::metadata(path.parent()?).ok()?;
-        if !self.is_settled(&directory) || !self.lacks_alternatives(asset, &path) {
+        let directory = Version::of(&fs::metadata(path.parent()?).ok()?);
+        if !self.is_settled(directory) || !self.lacks_alternatives(asset, &path) {
             return None;
         }
 
@@ -164,7 +169,7 @@ impl<'a> Search<'a> {
             key: self.request.key.clone(),
             scope: scope.clone(),
             path: path.into(),
-            directory: Version::of(&directory),
+            directory,
             media_type: asset.media_type,
             index: asset.index.clone(),
             identity,

@@ -55,8 +55,16 @@ impl Site {
 
     /// Returns the result of a lookup, and whether the shard had it without a file thread.
     fn look_up(&mut self, name: &str) -> (Lookup, bool) {
-        let exchange = ExchangeId { index: 0, generation: 0 };
-        let mut lookup = self.files.look_up(&self.root, name.as_bytes(), exchange, self.now);
+        self.look_up_for(name, self.requester(0))
+    }
+
+    fn requester(&self, index: u32) -> Requester {
+        let exchange = ExchangeId { index, generation: 0 };
+        Requester { exchange, now: self.now, follows_response: false }
+    }
+
+    fn look_up_for(&mut self, name: &str, requester: Requester) -> (Lookup, bool) {
+        let mut lookup = self.files.look_up(&self.root, name.as_bytes(), requester);
         let is_immediate = lookup.is_some();
 
         while let Some(job) = self.files.workers.queue.pop_front() {
@@ -71,8 +79,7 @@ impl Site {
 
     /// Sends a request that must wait for a file thread, and does not run the job.
     fn begin_lookup(&mut self, name: &str, index: u32) {
-        let exchange = ExchangeId { index, generation: 0 };
-        let lookup = self.files.look_up(&self.root, name.as_bytes(), exchange, self.now);
+        let lookup = self.files.look_up(&self.root, name.as_bytes(), self.requester(index));
         assert!(lookup.is_none(), "request {index} got {lookup:?}");
     }
 
@@ -109,22 +116,21 @@ impl Site {
         }
     }
 
-    /// The contents of all variants, or the name of another result.
     fn summary(&mut self, name: &str) -> String {
-        let text = |file: &Representation| match &file.content {
-            Content::Memory(bytes) => String::from_utf8_lossy(bytes).into_owned(),
-            Content::File(_) => format!("{} bytes", file.len),
-        };
-        match self.look_up_later(name).0 {
-            Lookup::File(asset) => [&asset.identity]
-                .into_iter()
-                .chain(&asset.encoded)
-                .map(text)
-                .collect::<Vec<_>>()
-                .join(" "),
-            other => format!("{other:?}"),
-        }
+        summary(&self.look_up_later(name).0)
     }
+}
+
+/// The contents of all variants, or the name of another result.
+fn summary(lookup: &Lookup) -> String {
+    let Lookup::File(asset) = lookup else { return format!("{lookup:?}") };
+
+    let text = |file: &Representation| match &file.content {
+        Content::Memory(bytes) => String::from_utf8_lossy(bytes).into_owned(),
+        Content::File(_) => format!("{} bytes", file.len),
+    };
+    let files = [&asset.identity].into_iter().chain(&asset.encoded);
+    files.map(text).collect::<Vec<_>>().join(" ")
 }
 
 impl Drop for Site {
@@ -154,6 +160,89 @@ fn a_known_file_shows_each_change() {
 
         change(&site);
         assert_eq!(site.summary("a"), expected);
+    }
+}
+
+#[test]
+fn the_next_request_sees_each_change() {
+    type Change = fn(&Site);
+    let changes: [(&str, Change, &str); 11] = [
+        ("a", |site| site.write("v1/a", "longer"), "longer gzip"),
+        ("a", |site| site.write("v1/a.gz", "other gzip"), "old other gzip"),
+        ("a", |site| fs::remove_file(site.dir.join("v1/a.gz")).unwrap(), "old"),
+        ("a", |site| fs::remove_file(site.dir.join("v1/a")).unwrap(), "Missing"),
+        (
+            "a",
+            |site| fs::rename(site.dir.join("v2/a"), site.dir.join("v1/a")).unwrap(),
+            "next gzip",
+        ),
+        ("a", |site| site.link("v1/a", "../v2/a"), "Hidden"),
+        ("a", |site| site.link("current", "v2"), "next"),
+        ("b", |site| site.write("v1/b", "new"), "new"),
+        ("b", |site| site.write("v1/b/file", "new"), "Directory"),
+        ("empty/", |site| site.write("v1/empty/second", "index"), "index"),
+        ("out", |site| site.link("v1/out", "a"), "old"),
+    ];
+
+    for (name, change, expected) in changes {
+        for is_hot in [false, true] {
+            let mut site = Site::new("at-once");
+            site.write("v1/a", "old");
+            site.write("v1/a.gz", "gzip");
+            site.write("v1/empty/file", "");
+            site.write("v2/a", "next");
+            site.link("v1/out", "../v2/a");
+            site.make_known("a");
+            if is_hot {
+                site.look_up(name);
+            }
+
+            change(&site);
+            if !site.files.known.is_supported() {
+                site.now.mono = site.now.mono.after(VALIDITY);
+            }
+            assert_eq!(summary(&site.look_up(name).0), expected, "{name}, hot: {is_hot}");
+        }
+    }
+}
+
+#[test]
+fn an_unchanged_file_is_reused_unless_a_backend_has_responded() {
+    let mut site = Site::new("reuse");
+    site.write("v1/a", "old");
+
+    let start = Instant::now();
+    while !site.look_up("a").1 {
+        assert!(start.elapsed() < TIME_LIMIT, "the file always needs a file thread");
+    }
+
+    site.write("v1/a.gz", "gzip");
+    let requester = Requester { follows_response: true, ..site.requester(0) };
+    assert_eq!(summary(&site.look_up_for("a", requester).0), "old gzip");
+}
+
+#[test]
+fn a_file_that_has_not_settled_is_looked_up_each_time() {
+    let mut site = Site::new("unsettled");
+    site.write("v1/a", "a");
+    site.make_known("a");
+
+    site.now.wall_us = 0;
+    site.write("v1/b", "b");
+    site.look_up("b");
+    assert_eq!(site.look_up("b").1, !site.files.known.is_supported());
+}
+
+#[test]
+fn hide_covers_precompressed_siblings() {
+    let mut site = Site::new("hide");
+    let access = FileAccess { hidden: vec!["*.map".into()], ..FileAccess::default() };
+    let root = Root::new(site.dir.join("current"), access, site.root.policy.clone());
+    site.root = root.serving(Vec::new(), vec![Encoding::Gzip]).into();
+
+    for (name, expected) in [("a.map", "Hidden"), ("a.map.gz", "Hidden"), ("a.gz", "text")] {
+        site.write(&format!("v1/{name}"), "text");
+        assert_eq!(site.summary(name), expected, "{name}");
     }
 }
 
@@ -300,7 +389,8 @@ fn requests_for_an_expired_entry_share_a_recent_lookup() {
     site.begin_lookup("a", 4);
     assert_eq!(site.files.workers.queue.len(), 2);
 
-    let (request, found) = site.run_next_lookup();
+    let (request, mut found) = site.run_next_lookup();
+    found.reuse = Some(Reuse::Unchecked);
     assert!(matches!(site.files.complete(request, found), Lookup::Missing));
     for index in 1..4 {
         let (exchange, completion) = site.files.next_completion().unwrap();
@@ -308,6 +398,38 @@ fn requests_for_an_expired_entry_share_a_recent_lookup() {
         assert!(matches!(completion, Completion::Lookup(Lookup::Missing)));
     }
     assert!(site.files.next_completion().is_none());
+    assert_eq!(site.files.followers.waiting_count(), 0);
+}
+
+#[test]
+fn followers_get_no_result_from_before_their_arrival() {
+    let mut site = Site::new("followers");
+    assert_eq!(site.summary("a"), "Missing");
+
+    site.now.mono = site.now.mono.after(VALIDITY);
+    site.begin_lookup("a", 0);
+    let (request, found) = site.run_next_lookup();
+
+    site.write("v1/a", "new");
+    for index in 1..4 {
+        site.begin_lookup("a", index);
+    }
+    assert_eq!(summary(&site.files.complete(request, found)), "Missing");
+    assert!(site.files.next_completion().is_none());
+
+    // The second lookup serves them all, even if the file keeps changing.
+    let (request, found) = site.run_next_lookup();
+    let mut served = vec![request.exchange.index];
+    site.write("v1/a", "newer");
+    assert_eq!(summary(&site.files.complete(request, found)), "new");
+
+    while let Some((exchange, Completion::Lookup(lookup))) = site.files.next_completion() {
+        assert_eq!(summary(&lookup), "new");
+        served.push(exchange.index);
+    }
+    served.sort_unstable();
+    assert_eq!(served, [1, 2, 3]);
+    assert!(site.files.workers.queue.is_empty());
     assert_eq!(site.files.followers.waiting_count(), 0);
 }
 

@@ -84,8 +84,8 @@ impl Job {
         match self {
             Self::LookUp(request) => {
                 let asset = Err(Lookup::Failed(ProxyError::FilesBusy));
-                let found =
-                    SearchResult { asset, checked: request.started.mono, scope: None, known: None };
+                let checked = request.started.mono;
+                let found = SearchResult { asset, checked, reuse: None, scope: None, known: None };
 
                 // Freeing descriptors for a retry would not start a thread.
                 Done::LookUp(LookupRequest { is_retry: true, ..request }, found.into())

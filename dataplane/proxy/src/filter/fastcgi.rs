@@ -20,7 +20,7 @@ use super::static_files::file_name;
 use super::template::{Syntax, read_variable, render, render_parts};
 use super::{PlanInputs, RequestContext, Verdict};
 use crate::error::ProxyError;
-use crate::files::{Lookup, Root};
+use crate::files::{Lookup, Requester, Root};
 use crate::views::{BackendRequest, ClientRequest, RequestTarget};
 
 /// The spool's limit for one body, unless the rule sets its own.
@@ -145,9 +145,10 @@ impl FastCgi {
         }
         let mut script_file = None;
         if let Some(root) = &self.checked_root {
+            let requester = Requester::new(&cx.request, cx.exchange, cx.now);
             let files = &mut cx.services.files;
             let awaited = cx.state.files.lookup.take();
-            match awaited.or_else(|| files.look_up(root, name, cx.exchange, cx.now)) {
+            match awaited.or_else(|| files.look_up(root, name, requester)) {
                 None => return Verdict::Wait,
                 Some(Lookup::File(asset)) => script_file = Some(asset),
                 Some(Lookup::Failed(error)) => return Verdict::Fail(error),

@@ -15,7 +15,7 @@ use super::template::{Syntax, lacks_identity, render};
 use super::{PlanInputs, RequestContext, Verdict};
 use crate::auth::RuleAuth;
 use crate::error::ProxyError;
-use crate::files::{Lookup, Root};
+use crate::files::{Lookup, Requester, Root};
 use crate::views::{BackendRequest, ClientRequest, RequestTarget};
 
 /// Stands for an error target whose template cannot be rendered. No valid path equals it.
@@ -173,8 +173,9 @@ impl TryFiles {
             if !is_valid || file_name(path, self.config.strip_prefix.as_bytes(), name).is_err() {
                 continue;
             }
+            let requester = Requester::new(&cx.request, cx.exchange, cx.now);
             let files = &mut cx.services.files;
-            match awaited.or_else(|| files.look_up(&self.root, name, cx.exchange, cx.now)) {
+            match awaited.or_else(|| files.look_up(&self.root, name, requester)) {
                 None => {
                     cx.state.reroute.candidate = n;
                     return Some(Verdict::Wait);

@@ -17,7 +17,7 @@ use super::reroute::compile;
 use super::{PlanInputs, RequestContext, Verdict, push_line};
 use crate::body_stream::Source;
 use crate::error::ProxyError;
-use crate::files::{Asset, Lookup, Root, UNKNOWN_TYPE, extension};
+use crate::files::{Asset, Lookup, Requester, Root, UNKNOWN_TYPE, extension};
 use crate::views::BackendRequest;
 pub(crate) use conditions::{Selection, parse_range};
 
@@ -130,7 +130,11 @@ impl StaticFiles {
                 return Some(lookup);
             }
         }
-        cx.services.files.look_up(&self.root, name, cx.exchange, cx.now)
+        cx.services.files.look_up(
+            &self.root,
+            name,
+            Requester::new(&cx.request, cx.exchange, cx.now),
+        )
     }
 
     /// The `Content-Type` of a file that was requested as `path`.

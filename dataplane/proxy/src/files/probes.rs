@@ -1,0 +1,203 @@
+//! Checks whether a lookup would still have the same result, without waiting for a disk.
+//!
+//! Each configured path that decided the lookup is resolved again with `RESOLVE_CACHED`. That misses
+//! writes through `mmap`, changes of the protected paths, and new siblings of the file that was found.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
+use rustix::io::Errno;
+
+use super::open_file::Version;
+use super::{Asset, Lookup, Root, extension};
+
+/// Estimated time to resolve one path.
+const PROBE_NS: u64 = 3_000;
+/// How often a check must be inconclusive before the file system is taken to need a thread. A mount
+/// anywhere on the machine can spoil a single one.
+const ATTEMPTS: usize = 3;
+
+/// The conditions under which a later request may use the result of a lookup, until it expires.
+#[derive(Debug)]
+pub(super) enum Reuse {
+    /// The probes must hold.
+    IfCurrent(Probes),
+    /// Only a thread could check this file, so its age alone decides.
+    Unchecked,
+}
+
+/// The paths that decided a lookup, each with what it led to.
+#[derive(Debug)]
+pub(super) struct Probes(Vec<Probe>);
+
+#[derive(Debug)]
+struct Probe {
+    path: PathBuf,
+    expected: Expected,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Expected {
+    Absent,
+    Directory,
+    /// This inode, whose content does not matter.
+    Inode(Version),
+    Unchanged(Version),
+}
+
+/// The result of checking [`Probes`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Check {
+    Current,
+    Changed,
+    /// The kernel lacks `RESOLVE_CACHED`, or would have to ask the file system.
+    Inconclusive,
+}
+
+impl Reuse {
+    /// Decides how the result of a lookup that has just ended can be reused, if at all. It blocks, so a
+    /// shard must not call it.
+    ///
+    /// A file that has not settled could change again without getting another version. A miss that
+    /// cannot be checked is not reused either, since it may lead to a backend that creates the file.
+    pub(super) fn of(
+        root: &Root,
+        name: &[u8],
+        result: &Result<Asset, Lookup>,
+        is_settled: impl Fn(Version) -> bool,
+    ) -> Option<Self> {
+        let probes = match result {
+            Ok(asset) => Probes::of_asset(root, name, asset).with_real_root(root, asset)?,
+            Err(miss) => Probes::of_miss(root, name, miss)?,
+        };
+
+        for _ in 0..ATTEMPTS {
+            match probes.check() {
+                Check::Current if probes.versions().all(&is_settled) => {
+                    return Some(Self::IfCurrent(probes));
+                }
+                Check::Current | Check::Changed => return None,
+                Check::Inconclusive if result.is_err() => return None,
+                Check::Inconclusive => probes.load_paths(),
+            }
+        }
+        Some(Self::Unchecked)
+    }
+
+    pub(super) fn is_allowed(&self) -> bool {
+        match self {
+            Self::IfCurrent(probes) => probes.are_current(),
+            Self::Unchecked => true,
+        }
+    }
+
+    pub(super) fn heap_bytes(&self) -> usize {
+        let Self::IfCurrent(Probes(probes)) = self else { return 0 };
+        probes.iter().map(|probe| size_of::<Probe>() + probe.path.capacity()).sum()
+    }
+}
+
+impl Probes {
+    /// The probes of a file and its precompressed siblings.
+    pub(super) fn of_asset(root: &Root, name: &[u8], asset: &Asset) -> Self {
+        let mut original = root.path_of(name);
+        original.extend(&asset.index);
+
+        let mut probes = Vec::with_capacity(1 + asset.encoded.len());
+        for sibling in &asset.encoded {
+            let mut path = original.clone().into_os_string();
+            path.push(OsStr::from_bytes(sibling.encoding.map(extension).unwrap_or_default()));
+            probes
+                .push(Probe { path: path.into(), expected: Expected::Unchanged(sibling.version) });
+        }
+
+        let version = asset.identity.version;
+        let expected =
+            if root.is_served { Expected::Unchanged(version) } else { Expected::Inode(version) };
+        probes.push(Probe { path: original, expected });
+
+        Self(probes)
+    }
+
+    /// Adds the root if the asset names its real path, since two releases can share a file as a hard
+    /// link. It blocks.
+    fn with_real_root(mut self, root: &Root, asset: &Asset) -> Option<Self> {
+        if let Some(real_root) = &asset.real_root {
+            let version = Version::of(&fs::metadata(real_root).ok()?);
+            self.0.push(Probe { path: root.path_of(b""), expected: Expected::Inode(version) });
+        }
+        Some(self)
+    }
+
+    /// The probes of a lookup that has found no file to serve. It blocks.
+    fn of_miss(root: &Root, name: &[u8], miss: &Lookup) -> Option<Self> {
+        let path = root.path_of(name);
+        let mut probes = Vec::new();
+
+        let expected = match miss {
+            Lookup::Missing => Expected::Absent,
+            Lookup::Hidden if root.is_hidden(name) => return Some(Self(probes)),
+            Lookup::Hidden => Expected::Inode(Version::of(&fs::metadata(&path).ok()?)),
+            Lookup::Directory => {
+                let indexes = root.index.iter().map(|index| path.join(index));
+                probes.extend(indexes.map(|path| Probe { path, expected: Expected::Absent }));
+                Expected::Directory
+            }
+            Lookup::File(_) | Lookup::Failed(_) => return None,
+        };
+
+        probes.push(Probe { path, expected });
+        Some(Self(probes))
+    }
+
+    pub(super) fn are_current(&self) -> bool {
+        base::spend(PROBE_NS * self.0.len() as u64);
+        self.check() == Check::Current
+    }
+
+    fn check(&self) -> Check {
+        let mut checks = self.0.iter().map(Probe::check);
+        checks.find(|check| *check != Check::Current).unwrap_or(Check::Current)
+    }
+
+    /// The versions of the files whose content is served.
+    fn versions(&self) -> impl Iterator<Item = Version> {
+        self.0.iter().filter_map(|probe| match probe.expected {
+            Expected::Unchanged(version) => Some(version),
+            _ => None,
+        })
+    }
+
+    /// Brings the paths into the kernel's cache, also those that have just been removed. It blocks.
+    fn load_paths(&self) {
+        for probe in &self.0 {
+            let _ = fs::metadata(&probe.path);
+        }
+    }
+}
+
+impl Probe {
+    fn check(&self) -> Check {
+        let holds = match (resolve_cached(&self.path), self.expected) {
+            (Ok(now), Expected::Unchanged(version)) => now == version,
+            (Ok(now), Expected::Inode(version)) => now.is_same_inode(version),
+            (Ok(now), Expected::Directory) => now.is_directory,
+            (Ok(_), Expected::Absent) => false,
+            (Err(Errno::NOENT | Errno::NOTDIR), expected) => matches!(expected, Expected::Absent),
+            (Err(_), _) => return Check::Inconclusive,
+        };
+
+        if holds { Check::Current } else { Check::Changed }
+    }
+}
+
+/// The version of the file to which a path leads. `O_PATH` opens no device, and asks no file server.
+fn resolve_cached(path: &Path) -> Result<Version, Errno> {
+    let flags = OFlags::PATH | OFlags::CLOEXEC;
+    let file = openat2(CWD, path, flags, Mode::empty(), ResolveFlags::CACHED)?;
+
+    Version::cached(&file)
+}
