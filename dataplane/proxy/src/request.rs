@@ -330,7 +330,7 @@ impl HttpProxy {
 }
 
 /// Whether a method is idempotent (RFC 9110 section 9.2.2).
-fn is_idempotent(method: Method) -> bool {
+pub(super) fn is_idempotent(method: Method) -> bool {
     matches!(
         method,
         Method::Get | Method::Head | Method::Put | Method::Delete | Method::Options | Method::Trace

@@ -12,6 +12,7 @@ use crate::cache::Lines;
 use crate::error::ProxyError;
 use crate::exchange::Exchange;
 use crate::filter::{FilterPlan, HeaderEdits, push_line, remove_lines};
+use crate::request::is_idempotent;
 
 pub(crate) const ACCEL_REDIRECT: &[u8] = b"x-accel-redirect";
 const SET_COOKIE: &str = "Set-Cookie";
@@ -161,6 +162,13 @@ impl Exchange {
         if needs_body && !state.body.is_available(&self.request, may_resend) {
             return None;
         }
+        // A backend that fails may have executed the request, even one without a body (RFC 9110
+        // section 9.2.2).
+        let may_repeat = may_resend || status < 500 || is_idempotent(self.request.head.method);
+        if keeps_method && !may_repeat {
+            return None;
+        }
+
         state.trail.plan_error_step(&RoutedError {
             status,
             denial,
