@@ -154,8 +154,9 @@ fn request_options(action: &Action, is_named: bool, keeps_escapes: bool) -> Opti
         ("decodePath", Some(path_decoding(action, keeps_escapes).into())),
         // Both servers forward a path that they do not change as it was sent.
         ("preservePath", flag(has_backend && !is_rewritten && action.fastcgi.is_none())),
-        // As in the policies: a rewrite that keeps its location can lead to any path.
-        ("clientPathOnly", flag(options.is_internal && !is_named)),
+        // As in the policies: a rewrite that keeps its location can lead to any path, even to one
+        // that this rule refuses.
+        ("clientPathOnly", flag(!is_named)),
         // Both servers treat a denial as any other error.
         ("continueAfterDenial", flag(options.is_internal || !action.errors.routes.is_empty())),
         ("dropUnderscoreHeaders", flag(has_backend && options.drops_underscore_headers)),

@@ -264,6 +264,11 @@ fn directives_that_protect_files_are_not_dropped() {
             "all paths that it could match are denied",
             "status: 403",
         ),
+        (
+            r"location ~ ^/(?!uploads/).*\.php$ { fastcgi_pass unix:/php.sock; }",
+            "all paths that it could match get 501",
+            "status: 501",
+        ),
         ("if (-f $request_filename/.private) { return 403; }", "with a dot", "status: 403"),
         (
             "location / { set $a 1; proxy_pass http://a; } \

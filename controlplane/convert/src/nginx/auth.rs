@@ -109,7 +109,7 @@ impl Converter<'_> {
         let uri = scope.constant(request.first())?;
         let locations = self.locations(&scope.of_server());
         let location = locations.iter().find(|it| it.paths.contains(encode(&uri)));
-        let location = location.filter(|it| !it.is_approximate && !uri.contains('?'));
+        let location = location.filter(|it| it.rejection.is_none() && !uri.contains('?'));
         let mut service =
             location.ok_or_else(|| Unsupported(format!("{uri} has no location")))?.scope.clone();
         for step in steps(service.block()) {

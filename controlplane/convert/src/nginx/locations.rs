@@ -28,9 +28,9 @@ pub(super) enum Kind {
 pub(super) struct Location<'a> {
     pub(super) scope: Scope<'a>,
     pub(super) paths: PathSet,
-    /// Whether the location's regex could not be converted exactly, so that `paths` is a superset
-    /// of its real paths. Requests for all of `paths` are then denied.
-    pub(super) is_approximate: bool,
+    /// Set if the location's regex could not be converted exactly, so that `paths` is a superset
+    /// of its real paths. Requests for all of `paths` then get this status.
+    pub(super) rejection: Option<u16>,
     /// Whether a match ends nginx's search, as that of an exact path or a regex does. After a
     /// prefix, the regexes of the enclosing blocks are still tried.
     ends_search: bool,
@@ -62,6 +62,14 @@ fn is_restriction(directive: &Directive) -> bool {
 /// Whether a block contains a directive that restricts access.
 pub(super) fn restricts_access(block: &Directive) -> bool {
     block.block.iter().any(|it| is_restriction(it) || restricts_access(it))
+}
+
+/// Whether a block hands requests to a program, whose sources another location could serve as files.
+fn has_handler(block: &Directive) -> bool {
+    let is_handler = |name: &str| {
+        name.ends_with("_pass") || name == "passenger_enabled" || audit::is_lost_handler(name)
+    };
+    block.block.iter().any(|it| is_handler(&it.name) || has_handler(it))
 }
 
 fn is_regex(block: &Directive) -> bool {
@@ -104,9 +112,9 @@ impl Converter<'_> {
                 !locations[..at].iter().any(|earlier| it.path.is_subset(&earlier.paths))
             };
             let Some(matcher) = matcher.filter(is_reached) else { continue };
-            let mut own = match location.is_approximate {
-                true => matcher.reject(403),
-                false => self.run_location(&location.scope, &matcher),
+            let mut own = match location.rejection {
+                Some(status) => matcher.reject(status),
+                None => self.run_location(&location.scope, &matcher),
             };
             let is_hidden = !is_internal && location.scope.setting("internal").is_some();
             own.iter_mut().for_each(|rule| rule.action.options.is_internal = is_hidden);
@@ -151,7 +159,7 @@ impl Converter<'_> {
         all.push(Location {
             scope: scope.clone(),
             paths: PathSet::all(),
-            is_approximate: false,
+            rejection: None,
             ends_search: false,
         });
         all
@@ -232,9 +240,9 @@ impl Converter<'_> {
         within: &PathSet,
     ) -> Vec<Location<'a>> {
         let Some(location) = self.location(outer, own, within) else { return Vec::new() };
-        let mut all = match location.is_approximate {
-            true => Vec::new(),
-            false => self.nested(&location.scope, &location.paths),
+        let mut all = match location.rejection {
+            Some(_) => Vec::new(),
+            None => self.nested(&location.scope, &location.paths),
         };
         all.push(location);
         all
@@ -262,21 +270,26 @@ impl Converter<'_> {
         };
         // Without this location, its requests could reach one that lacks the inherited rules.
         let inherits_rules = || outer.levels.iter().flat_map(|it| &it.block).any(is_restriction);
-        match paths.and_then(|paths| paths.intersection(within)) {
+        let reason = match paths.and_then(|paths| paths.intersection(within)) {
             Ok(paths) => {
-                Some(Location { scope, paths: paths?, is_approximate: false, ends_search })
+                return Some(Location { scope, paths: paths?, rejection: None, ends_search });
             }
-            Err(reason) if restricts_access(own) || inherits_rules() => {
-                self.report
-                    .error(own, format!("{reason}; all paths that it could match are denied"));
-                let paths = wider.map_or(Err(reason), |wider| wider.intersection(within));
-                let paths = paths.unwrap_or_else(|_| Some(within.clone()))?;
-                Some(Location { scope, paths, is_approximate: true, ends_search })
-            }
-            Err(reason) => {
-                self.report.error(own, reason);
-                None
-            }
-        }
+            Err(reason) => reason,
+        };
+
+        let status = if restricts_access(own) || inherits_rules() {
+            self.report.error(own, format!("{reason}; all paths that it could match are denied"));
+            403
+        } else if has_handler(own) {
+            self.report.error(own, format!("{reason}; all paths that it could match get 501"));
+            501
+        } else {
+            self.report.error(own, reason);
+            return None;
+        };
+
+        let paths = wider.map_or(Err(reason), |wider| wider.intersection(within));
+        let paths = paths.unwrap_or_else(|_| Some(within.clone()))?;
+        Some(Location { scope, paths, rejection: Some(status), ends_search })
     }
 }
