@@ -178,7 +178,7 @@ def benchmarks_page() -> str:
 
 
 def readme() -> str:
-    """The README with the stored ratios behind its links to benchmarks.md."""
+    """The README with the savings that the stored ratios give, behind its links to benchmarks.md."""
     report = PEERS.read_text()
     page = README.read_text()
     for section, benchmark, peer in README_RATIOS:
@@ -186,7 +186,12 @@ def readme() -> str:
         if not ratios:
             sys.exit(f"the table of {benchmark} lacks {peer}")
 
-        page, count = re.subn(rf"(?<=benchmarks\.md#{section}\) )[\d.]+ \([\d.]+ to [\d.]+\)", ratios[0], page)
+        # Rounded down to a multiple of five, since the intervals are about that wide.
+        saving = round(100 - 100 * float(ratios[0].split()[0])) // 5 * 5
+        if saving <= 0:
+            sys.exit(f"the README claims a lead over {peer} that the table of {benchmark} lacks")
+
+        page, count = re.subn(rf"(?<=benchmarks\.md#{section}\) about )\d+(?= % less)", str(saving), page)
         if count == 0:
             sys.exit(f"the README has no ratio behind a link to benchmarks.md#{section}")
     return page

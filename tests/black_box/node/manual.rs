@@ -80,13 +80,25 @@ pub(crate) fn check(output: &Output, expect: &[&str]) {
 #[test]
 #[ignore = "ci: needs root"]
 fn the_readme_commands_work() {
-    let mut commands = blocks(&page("README.md"), "sh");
+    let readme = page("README.md");
+    let mut commands = blocks(&readme, "sh");
     let start = commands.remove(0);
     assert!(start.starts_with("cargo run --release "), "{start}");
 
+    let save = format!("cat > site.yaml <<'END'\n{}END\n", blocks(&readme, "yaml").concat());
+    let run_nightly_job =
+        "corelane job run cleanup; corelane job logs -f 2; echo; corelane job ls\n";
+    let commands = commands.concat().replace("corelane job ls\n", run_nightly_job);
+
     // `%1` is the node, which the reader ends with Ctrl-C.
-    let output = follow_with_a_node(&(commands.concat() + "kill %1\n"), 1);
-    check(&output, &["ok\n", "\n200\n", "left: 0\n"]);
+    let output = follow_with_a_node(&format!("{save}{commands}kill %1\n"), 1);
+    check(&output, &["ok\n", "\n200\n200 200 200 200 200 429 run 1\n", "left: 0\n"]);
+
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    for job in ["cleanup", "mail"] {
+        let has_succeeded = |line: &str| line.starts_with(job) && line.contains("Succeeded");
+        assert!(stdout.lines().any(has_succeeded), "{job}: {stdout}");
+    }
 }
 
 #[test]
