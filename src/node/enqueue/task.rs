@@ -10,6 +10,8 @@ use super::id::{json_field, task_id};
 
 /// The `type` of the request with which Slack tests an endpoint.
 const URL_VERIFICATION: &str = "url_verification";
+/// The field of the form with which Slack tests the certificate of a command's endpoint.
+const SSL_CHECK: &str = "ssl_check=1";
 
 /// The meaning of a valid submission.
 pub(super) enum Verified {
@@ -28,7 +30,7 @@ pub(super) fn verify(submission: Submission) -> Result<Verified, ProxyError> {
     let settings = &plan.settings;
     let body = String::from_utf8(body).map_err(|_| ProxyError::BodyNotText)?;
 
-    if settings.signature.as_ref().is_some_and(|signature| signature.answers_challenge)
+    if settings.is_for_slack()
         && let Some(text) = slack_challenge(&body)
     {
         return Ok(Verified::Challenge(text));
@@ -60,6 +62,11 @@ pub(super) fn verify(submission: Submission) -> Result<Verified, ProxyError> {
 }
 
 fn slack_challenge(body: &str) -> Option<String> {
+    // A JSON body can have this text in a user's message.
+    if !body.trim_start().starts_with('{') && body.split('&').any(|field| field == SSL_CHECK) {
+        return Some(String::new());
+    }
+
     let field = |name: &str| json_field(body, &[name.into()]);
 
     // The search spares ordinary events a further pass of the parser.

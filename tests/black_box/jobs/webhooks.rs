@@ -296,8 +296,12 @@ fn shopify_slack_and_a_configured_format_are_verified() {
 
     let signed = |scheme| format!("signature: {{scheme: {scheme}, secretRef: {{name: keys}}}}");
     let own = "HMAC, header: X-Sig, prefix: 'v1 ', signedText: '${body}.${header:X-Id}'";
-    let rules =
-        [("/shopify", &*signed("Shopify")), ("/slack", &*signed("Slack")), ("/own", &*signed(own))];
+    let rules = [
+        ("/shopify", &*signed("Shopify")),
+        ("/slack", &*signed("Slack")),
+        ("/accepted", &*format!("status: 202, {}", signed("Slack"))),
+        ("/own", &*signed(own)),
+    ];
     apply(node.admin, &(route(&rules) + &handler.job("") + &secret("keys", &json!({"a": "key"}))));
     eventually("the route is there", SOON, || post(&node, "/own", "", b"").status == 401);
 
@@ -320,12 +324,20 @@ fn shopify_slack_and_a_configured_format_are_verified() {
     // From `printf {} | openssl dgst -sha256 -hmac key -binary | base64`.
     let shopify = "X-Shopify-Hmac-Sha256: p3dyTZQ+tI3Gm8qKSm1XoE2z+ex+HeTlgehgJlvfMDI=\r\n";
     let own = format!("X-Id: 7\r\nX-Sig: v1 {}\r\n", hmac("{}.7"));
-    let event = slack("{}", 0);
-    let requests = [("/shopify", shopify), ("/slack", &*event), ("/own", &*own)];
+    let requests = [("/shopify", shopify), ("/own", &*own)];
     for (run, (path, headers)) in (1..).zip(requests) {
         assert_eq!(post(&node, path, headers, b"{ }").status, 401, "{path}");
         assert_eq!(run_of(&post(&node, path, headers, b"{}")), run, "{path}");
     }
+
+    assert_eq!(post(&node, "/slack", &slack("{}", 0), b"{ }").status, 401);
+    for body in ["ssl_check=1&token=a", "command=%2Fdeploy"] {
+        let response = post(&node, "/slack", &slack(body, 0), body.as_bytes());
+        assert_eq!((response.status, &*response.text()), (200, ""), "{body}");
+    }
+
+    // Only the command has become a run, and a status other than 200 keeps the body.
+    assert_eq!(run_of(&post(&node, "/accepted", &slack("{}", 0), b"{}")), 4);
 }
 
 #[test]

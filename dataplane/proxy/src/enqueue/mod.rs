@@ -187,7 +187,9 @@ impl HttpProxy {
                 let Some(plan) = exchange.enqueue_plan() else { return };
 
                 let status = plan.settings.status;
-                if !matches!(status, 204 | 205) {
+                // Slack shows the body of a 200 to its user, or takes it for an error.
+                let is_slack_reply = status == 200 && plan.settings.is_for_slack();
+                if !matches!(status, 204 | 205) && !is_slack_reply {
                     exchange.set_own_body("application/json", &format!("{{\"run\": {run}}}\n"));
                 }
                 status

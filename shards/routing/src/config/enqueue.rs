@@ -27,6 +27,13 @@ pub struct Enqueue {
     pub signature: Option<Signature>,
 }
 
+impl Enqueue {
+    /// Whether the sender is Slack, which has its own tests of an endpoint and expects an empty 200.
+    pub fn is_for_slack(&self) -> bool {
+        self.signature.as_ref().is_some_and(|signature| signature.answers_challenge)
+    }
+}
+
 /// Where the ID of an enqueued task comes from.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum IdSource {

@@ -78,11 +78,10 @@ static ENQUEUE_FIELDS: &[Field] = &[
         "Templates for parameters of the job, such as ${client.consumer} or ${request.uri}.",
     ),
     optional("delay", FieldType::Text(&DURATION), "Time before the task starts."),
-    with_default(
+    optional(
         "status",
-        "202",
         FieldType::Whole { least: 200, max: 299 },
-        "Status of the response once the task is stored.",
+        "Status of the response once the task is stored. By default 202, or an empty 200 for Slack.",
     ),
     optional(
         "signature",

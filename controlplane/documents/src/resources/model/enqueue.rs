@@ -10,6 +10,8 @@ use crate::resources::tree::Node;
 use crate::schedule::{check_task_header, check_variable, is_own_header};
 
 const DEFAULT_STATUS: u16 = 202;
+/// Slack takes any other status for an error.
+const SLACK_STATUS: u16 = 200;
 
 pub(super) fn read(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Option<Enqueue> {
     let id = id_source(path, node, reader);
@@ -17,11 +19,14 @@ pub(super) fn read(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Opt
     let parameters = parameters(path, node, reader);
 
     let delay = text(node, "delay").and_then(|delay| duration(&delay));
-    let status = reader.number(node, "status").map_or(DEFAULT_STATUS, |it| it.value as u16);
     let signature = match node.get("signature") {
         Some(settings) => Some(webhook_signature::read(path, settings, reader)?),
         None => None,
     };
+
+    let is_for_slack = signature.as_ref().is_some_and(|signature| signature.answers_challenge);
+    let default_status = if is_for_slack { SLACK_STATUS } else { DEFAULT_STATUS };
+    let status = reader.number(node, "status").map_or(default_status, |it| it.value as u16);
 
     Some(Enqueue {
         job: text(node, "job")?,
