@@ -9,6 +9,7 @@ mod plain_callers;
 mod policies;
 mod private_connections;
 mod quotas;
+mod released_usage;
 mod shared_limits;
 mod streams;
 mod traffic;

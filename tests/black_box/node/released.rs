@@ -258,7 +258,7 @@ fn folder_of(release: &str) -> PathBuf {
 
 /// Unpacks the archive `file`, with data directories written by an earlier release, into a
 /// temporary directory.
-pub(super) fn unpack(release: &str, file: &str) -> Folder {
+pub(crate) fn unpack(release: &str, file: &str) -> Folder {
     let dir = Folder::new();
     let mut tar = Command::new("tar");
     tar.arg("xzf").arg(folder_of(release).join(file)).arg("-C").arg(&dir.0);
@@ -267,7 +267,7 @@ pub(super) fn unpack(release: &str, file: &str) -> Folder {
 }
 
 /// Writes the data directory `data` in `dir` to a new archive of a release.
-pub(super) fn archive(dir: &Folder, release: &str, file: &str) {
+pub(crate) fn archive(dir: &Folder, release: &str, file: &str) {
     let archive = folder_of(release).join(file);
     assert!(!archive.exists(), "released files never change");
     fs::create_dir_all(folder_of(release)).expect("a folder");
