@@ -158,12 +158,15 @@ impl ControlPlane {
     ) -> Result<RestoredTasks, WriteError> {
         let cluster = self.cluster()?;
 
-        if matches!(step, TaskRestoreStep::Begin { .. }) {
+        // A single node may become a cluster between these two steps.
+        if matches!(step, TaskRestoreStep::Begin { .. } | TaskRestoreStep::Finish { .. }) {
             let raised = cluster.map_or(Ok(()), |it| it.require_feature(TASK_RESTORE, false));
             raised.map_err(|error| match error {
                 FeatureError::Cluster(error) => error.into(),
                 error => WriteError::Refused(error.to_string()),
             })?;
+        }
+        if matches!(step, TaskRestoreStep::Begin { .. }) {
             self.record_request(writer, "cluster restore --tasks");
         }
 

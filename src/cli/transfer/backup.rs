@@ -337,7 +337,12 @@ fn import_tasks(client: &TaskClient<'_>, backup: &FullBackup) -> Result<u64, Str
 
 /// Lets the imported tasks start, and reports them. Fails if some were dropped.
 fn start_tasks(client: &TaskClient<'_>, file: &TaskFile, added: u64) -> Result<(), String> {
-    let finished = client.finish(file).map_err(|error| {
+    // A node that the restore has turned into a cluster forgets a restore that holds no task.
+    let finished = match client.finish(file) {
+        Err(_) if file.tasks() == 0 => Ok(RestoredTasks::default()),
+        finished => finished,
+    };
+    let finished = finished.map_err(|error| {
         format!("{error}\nthe tasks have not started; repeat the restore with --replace --tasks")
     })?;
     let RestoredTasks { released_jobs, absent_jobs, collisions, .. } = finished;

@@ -417,8 +417,12 @@ pub(crate) fn adopt(
     node: NodeId,
     state: &State,
 ) -> Result<bool, LogError> {
-    // Nodes below feature level 7 may join the new cluster, and could not read the command.
-    let is_portable = |change: &Change| !matches!(change, Change::Task(TaskChange::Restored(_)));
+    // Nodes below feature level 7 may join the new cluster, and could not read a restore's progress.
+    // But a restore that bootstraps the cluster for its identity still holds its tasks with that.
+    let is_portable = |change: &Change| match change {
+        Change::Task(TaskChange::Restored(progress)) => !progress.held.is_empty(),
+        _ => true,
+    };
 
     let changes = state.snapshot().filter(is_portable).map(|change| match change {
         Change::Run(id, mut run) => {
