@@ -18,7 +18,7 @@ use std::process::ExitCode;
 
 use ::jobs::{Preparation, become_command};
 
-use cli::{args, client, config, jobs, salvage, transfer};
+use cli::{args, client, config, jobs, stopped, transfer};
 use node::observe::log_options::LogFormat;
 use node::observe::logging;
 use node::{serve, signals};
@@ -79,7 +79,12 @@ fn main() -> ExitCode {
         }
         args::Command::Import(options) => transfer::import(&options),
         args::Command::Export(options) => transfer::export(&options),
-        args::Command::Salvage(options) => salvage::run(&options),
+        args::Command::Inspect(options) => {
+            stopped::inspect::run(&options).map_err(|error| error.to_string())
+        }
+        args::Command::Salvage(options) => {
+            stopped::salvage::run(&options).map_err(|error| error.to_string())
+        }
         args::Command::Schema { kind } => config::schema(kind.as_deref()),
     };
     exit_code(ended, |message| eprintln!("corelane: {message}"))

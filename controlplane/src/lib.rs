@@ -16,10 +16,11 @@ pub mod placement;
 mod service;
 pub mod table;
 
-pub use cluster::{ClusterState, DataPlane, Discovery, Join, PeerAddress, PeerPort, stats};
+pub use cluster::{
+    ClusterState, DataPlane, Discovery, Join, PeerAddress, PeerPort, stats, stopped,
+};
 pub use raft::peer::{LinkHandler, LinkTls, is_premature};
 pub use service::{
-    AcmeNames, Backup, ControlPlane, DataPath, DocumentSource, Home, Keep, LeaveOutcome,
-    LoadedDocuments, PeerOptions, ServeState, ServiceGraph, describe_kept_identity, last_served,
-    leave_cluster,
+    AcmeNames, Backup, ControlPlane, DataPath, DocumentSource, Home, LoadedDocuments, PeerOptions,
+    ServeState, ServiceGraph, last_served,
 };

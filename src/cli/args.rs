@@ -14,7 +14,8 @@ use crate::cli::jobs::enqueue::EnqueueOptions;
 use crate::cli::jobs::tasks::TasksOptions;
 use crate::cli::jobs::workers::WorkerTarget;
 use crate::cli::namespace::Namespace;
-use crate::cli::salvage::SalvageOptions;
+use crate::cli::stopped::inspect::InspectOptions;
+use crate::cli::stopped::salvage::SalvageOptions;
 use crate::cli::transfer::{ExportOptions, ImportOptions};
 use crate::node::options::ServeOptions;
 use crate::node::options::join_from_environment;
@@ -184,6 +185,8 @@ pub(crate) enum Command {
     Import(ImportOptions),
     /// Write all keys of a running node to an RDB file.
     Export(ExportOptions),
+    /// Show what the data directory of a stopped node holds: its role, keys, tasks, documents and damage.
+    Inspect(InspectOptions),
     /// Recover the readable part of a damaged data directory into a new one.
     Salvage(SalvageOptions),
     /// Run, list and control scheduled jobs.

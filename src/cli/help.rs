@@ -13,7 +13,7 @@ pub(crate) const GROUPS: [(&str, &[&str]); 7] = [
     ("Write a configuration", &["validate", "explain", "convert", "schema"]),
     ("Change a running node", &["apply", "diff", "get", "delete", "history", "rollback", "reload"]),
     ("Watch and control", &["status", "tap", "audit", "job", "limit", "purge"]),
-    ("Move and recover keys", &["import", "export", "salvage"]),
+    ("Move and recover keys", &["import", "export", "inspect", "salvage"]),
     ("Operate a cluster or mesh", &["cluster", "upgrade", "certificate", "intercept", "cni"]),
     ("Get help", &["completions", "man", "help"]),
 ];

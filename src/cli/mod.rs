@@ -10,5 +10,5 @@ mod hints;
 pub(crate) mod jobs;
 pub(crate) mod namespace;
 pub(crate) mod redis_server;
-pub(crate) mod salvage;
+pub(crate) mod stopped;
 pub(crate) mod transfer;

@@ -186,10 +186,13 @@ impl StartingNode {
         let DataPlane { shards, storage, replication, jobs, .. } = &mut self.data;
         let control = &self.control;
         let is_member = storage.path.as_deref().is_some_and(data_dir::is_of_cluster);
+        let directory = storage.path.clone();
         let start_control = || {
             // Before the jobs start, because in a cluster the leader decides where they run.
-            control.plane.start()?;
-            jobs.service.begin(control.jobs.clone(), control.revision)
+            let started = control.plane.start();
+            started
+                .and_then(|()| jobs.service.begin(control.jobs.clone(), control.revision))
+                .map_err(|error| data_dir::with_remedy_if_damaged(directory.as_deref(), error))
         };
         let load = || keys.load(inherited, shards, storage, replication);
         let (journal, has_started) = early_start::load(is_member, load, start_control)?;

@@ -74,7 +74,7 @@ pub use queues::api::{
     UnknownTaskGroup,
 };
 pub use queues::intake::TaskRejection;
-pub use replication::leave::{DIR, count_standalone_tasks, export_standalone_jobs};
+pub use replication::leave::{DIR, PausedJobs, StoredJobs, count_standalone_tasks};
 pub use replication::log::{Log, LogError};
 pub use replication::log_file::{LogFile, LogFileError};
 pub use results::JobHealth;

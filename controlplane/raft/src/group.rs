@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use super::config::{SNAPSHOT_MS, config};
 use super::heartbeat::{self, LastContact};
 use super::joint_consensus::complete_changes;
 use super::log_file::{self, FileJournal, Journal, Place};
-use super::log_store::{self, LogStore};
+use super::log_store::LogStore;
 use super::machine::{Machine, StateMachine};
 use super::network::{APPEND, Dialer, Raft, SNAPSHOT, respond};
 use super::reversion::{Floor, lift_floors};
@@ -393,26 +393,6 @@ impl Group {
             failed: metrics.running_state.err().map(|error| error.to_string()),
         }
     }
-}
-
-/// Restores `machine` from a stopped node's snapshot and log, including uncommitted entries.
-/// Returns the last voters that the node knew. Changes no file.
-///
-/// # Errors
-/// If the snapshot or log is unreadable.
-pub fn replay(
-    dir: &Path,
-    directory: u64,
-    machine: Box<dyn StateMachine>,
-) -> Result<Vec<NodeId>, String> {
-    let text = |error: std::io::Error| format!("{}: {error}", dir.display());
-    // Only new segments need a salt.
-    let place = Place { dir: dir.to_owned(), directory, salt: 0 };
-    let entries = log_file::read_records(&place).and_then(log_store::entries).map_err(text)?;
-
-    let machine = Machine::open(dir, machine).map_err(text)?;
-    machine.replay(entries);
-    Ok(machine.voters())
 }
 
 impl Service for Group {

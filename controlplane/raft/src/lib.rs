@@ -24,12 +24,14 @@ pub mod peer;
 mod pool;
 mod reversion;
 mod snapshot;
+mod stopped;
 mod storage_health;
 mod types;
 mod wire;
 
-pub use group::{Group, GroupStatus, IsRemoved, ProposeError, Settings, replay};
+pub use group::{Group, GroupStatus, IsRemoved, ProposeError, Settings};
 pub use machine::{SnapshotWriter, StateMachine};
+pub use stopped::{LogPosition, Replayed, replay};
 pub use types::NodeId;
 #[doc(hidden)]
 pub use wire::check_round_trips;

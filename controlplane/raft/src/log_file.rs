@@ -8,6 +8,8 @@
 //! Each write begins a frame. An unacknowledged write at the end may be torn, and is dropped.
 //! Damage before that means that acknowledged entries are gone: the node must not vote any more.
 
+pub(super) mod readable;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -127,14 +129,6 @@ pub(super) fn open(place: Place) -> io::Result<(FileJournal, Vec<Record>, JoinHa
     let journal = FileJournal(to, health.clone());
     let thread = thread.spawn(move || write_orders(segments, &from, &health))?;
     Ok((journal, records, thread))
-}
-
-/// Returns the records of a log without changing its files.
-///
-/// # Errors
-/// If the log is damaged or unreadable.
-pub(super) fn read_records(place: &Place) -> io::Result<Vec<Record>> {
-    Ok(read(place)?.records)
 }
 
 fn write_orders(mut segments: Segments, from: &flume::Receiver<Order>, health: &StorageHealth) {
@@ -412,11 +406,9 @@ fn read_segment(scan: &mut SegmentScan<'_>, found: &mut Found) -> Result<usize, 
                 return Ok(at);
             }
             Scanned::End(ScanEnd::Damaged { .. }) => {
-                return Err("is damaged, and this node may have forgotten what it has \
-                            acknowledged: remove it from its cluster, and let it join with an \
-                            empty data directory. If no other voter is left, move the folder of \
-                            this log elsewhere, and run `corelane cluster leave DIR \
-                            --keep-configuration`");
+                return Err(
+                    "is damaged, and this node may have forgotten what it has acknowledged",
+                );
             }
         }
     }

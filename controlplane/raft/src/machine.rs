@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 
 use super::compaction::MAX_BYTES;
 use super::snapshot::{self, FILE, Snapshot, SnapshotData, SnapshotHandle, invalid};
-use super::types::{Entry, LogId, NodeId, Response, SnapshotMeta, StoredMembership, TypeConfig};
+use super::types::{Entry, LogId, Response, SnapshotMeta, StoredMembership, TypeConfig};
 use super::wire::Wire;
 use crate::storage_health::StorageHealth;
 
@@ -160,19 +160,6 @@ impl Machine {
     pub(super) fn close(&self) {
         self.is_closed.store(true, Ordering::Release);
         drop(self.writing.lock());
-    }
-
-    /// Applies the entries that follow the snapshot.
-    pub(super) fn replay(&self, entries: Vec<Entry>) {
-        let last = self.state().meta.last_log_id.map_or(0, |last| last.index + 1);
-        for entry in entries.into_iter().filter(|entry| entry.log_id.index >= last) {
-            self.apply_one(entry);
-        }
-    }
-
-    /// The voters of the last applied membership.
-    pub(super) fn voters(&self) -> Vec<NodeId> {
-        self.state().meta.last_membership.voter_ids().collect()
     }
 
     fn apply_one(&self, entry: Entry) -> Response {

@@ -124,7 +124,7 @@ impl Discovery {
                     Decision::Wait(reason) => reason,
                     Decision::Join(_) if has_configuration => format!(
                         "a cluster exists, and this node has a configuration of its own; `corelane \
-                         cluster leave {}` removes it",
+                         cluster leave {}` moves it aside",
                         directory.display()
                     ),
                     Decision::Join(members) => {

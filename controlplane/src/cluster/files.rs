@@ -12,6 +12,8 @@ use atomic_file::stored_file::{self, FileError};
 use raft::peer::{Authority, Identity};
 
 pub(super) const DIR: &str = "cluster";
+/// The file in the data directory with the configuration that the node has served last.
+pub(crate) const CONFIGURATION: &str = "configuration";
 const NODE: &str = "node";
 const AUTHORITIES: &str = "authorities";
 
@@ -46,14 +48,6 @@ impl Files {
         Ok(Self(dir))
     }
 
-    /// Removes the `cluster` subdirectory. Returns whether it existed.
-    pub(super) fn remove(directory: &Path) -> io::Result<bool> {
-        match std::fs::remove_dir_all(directory.join(DIR)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            removed => removed.map(|()| true),
-        }
-    }
-
     /// Reads the node's identity. `None` if it belongs to no cluster.
     ///
     /// # Errors
@@ -69,6 +63,11 @@ impl Files {
     /// Reads the CAs whose private keys this node holds.
     pub(crate) fn authorities(&self) -> Result<Vec<Authority>, FileError> {
         Ok(stored_file::read(&self.0.join(AUTHORITIES), AUTHORITIES)?.unwrap_or_default())
+    }
+
+    /// Like [`Self::authorities`], without creating the subdirectory.
+    pub(super) fn read_authorities(directory: &Path) -> Result<Vec<Authority>, FileError> {
+        Self(directory.join(DIR)).authorities()
     }
 
     pub(crate) fn save_authorities(&self, authorities: &[Authority]) -> io::Result<()> {

@@ -31,7 +31,7 @@ pub(crate) const INHERITED_IDENTITY: Feature =
     Feature { name: "restoring the identity of a cluster", level: 6 };
 
 /// The file in which a node keeps an identity until it bootstraps a cluster.
-const FILE: &str = "identity";
+pub(super) const FILE: &str = "identity";
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A certificate in DER.
@@ -138,16 +138,9 @@ impl ClusterIdentity {
         stored_file::prepare(&Self::file(directory), FILE, self)?.commit()
     }
 
-    /// Takes the file out of use without losing it, since it may have the last copy of the keys.
-    pub(crate) fn set_aside(directory: &Path) -> io::Result<()> {
-        match std::fs::rename(Self::file(directory), Self::unused_file(directory)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            renamed => renamed,
-        }
-    }
-
-    pub(crate) fn unused_file(directory: &Path) -> PathBuf {
-        Self::file(directory).with_extension("old")
+    /// Stores the identity under a name that no node reads.
+    pub(super) fn save_unused(&self, directory: &Path) -> io::Result<()> {
+        stored_file::prepare(&Self::file(directory).with_extension("old"), FILE, self)?.commit()
     }
 
     pub(crate) fn remove(directory: &Path) -> io::Result<()> {

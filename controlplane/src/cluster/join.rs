@@ -151,7 +151,7 @@ impl Member {
             return address
                 .cloned()
                 .map(Admission::Ask)
-                .ok_or_else(|| "the cluster has no leader just now; try again".to_owned());
+                .ok_or_else(|| "the cluster has no leader just now; try again, or see `corelane status` on a member".to_owned());
         }
         if request.feature_level < self.replicated.borrow().feature_level {
             return Err(
@@ -242,8 +242,8 @@ pub(crate) fn check_join(directory: &Path, join: &Join, saved: &Saved) -> Result
     let leave = format!("corelane cluster leave {}", directory.display());
     if runtime.block_on(is_cluster_at(&join.address, join.token.authority, SHORT_TIMEOUT)) {
         return Err(format!(
-            "this node belongs to another cluster; `{leave}` takes it out of that one, and removes its \
-             configuration"
+            "this node belongs to another cluster; `{leave}` takes it out of that one, and moves its \
+             configuration aside"
         ));
     }
     tracing::warn!(
@@ -301,12 +301,17 @@ pub(super) async fn request_admission(
         }
     }
     let body = serde_json::to_vec(&request).map_err(|error| error.to_string())?;
-    for _ in 0..HOPS {
+    for hop in 0..HOPS {
         let call = call_before_joining(&address, authority, (NODES, rpc), &body, TIMEOUT);
         let response = call.await.map_err(|error| match error.to_string() {
             reason if reason.contains(ONLY_MEMBERS) => {
                 format!("--proxy-only needs a newer version of Corelane at {address}; upgrade all nodes first")
             }
+            // A response of the leader has no kind.
+            reason if hop > 0 && error.kind() != std::io::ErrorKind::Other => format!(
+                "the cluster's last leader does not respond at {address}: {reason}. A join needs a \
+                 quorum; see `corelane status` on a member"
+            ),
             reason => format!("{address}: {reason}"),
         })?;
         match serde_json::from_slice(&response).map_err(|error| error.to_string())? {

@@ -26,7 +26,6 @@ mod identity;
 mod issuers;
 mod join;
 mod keys;
-mod leave;
 mod light;
 mod loading_replicas;
 mod machine;
@@ -47,6 +46,7 @@ mod second_source;
 mod stalls;
 mod standby;
 pub mod stats;
+pub mod stopped;
 pub(crate) mod tap;
 mod tasks;
 mod upgrade;
@@ -78,14 +78,10 @@ pub use data_plane::{ClusterState, DataPlane, PeerAddress, RedisPort};
 pub(crate) use discovery::Discovered;
 pub use discovery::Discovery;
 pub use edges::{Edge, TrafficReports};
-pub(crate) use files::{Files, Saved};
+pub(crate) use files::{CONFIGURATION, Files, Saved};
 pub(crate) use identity::{Adoption, ClusterIdentity, INHERITED_IDENTITY};
 pub use join::Join;
 pub(crate) use join::{Applicant, check_join, join};
-pub(crate) use leave::{
-    archive_cluster, forget_cluster, keep_identity, keep_jobs, may_have_only_copy, newest_in_log,
-    paired_cluster_in_log,
-};
 pub(crate) use light::RoleError;
 pub use light::{CallCompletion, LinkedCluster, PullCompletion, RemoteKeys, RemoteLimits};
 pub use light::{ExportRequest, InstanceList, InstanceStatus, RevokeRequest, RoleTokenRequest};

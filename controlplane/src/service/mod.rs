@@ -57,9 +57,7 @@ use crate::placement;
 pub use acme::{AcmeNames, ServeState};
 pub use backup::{Backup, QuotaRequest};
 pub use browse::Search;
-pub use config_store::{
-    Home, Keep, LeaveOutcome, describe_kept_identity, last_served, leave_cluster,
-};
+pub use config_store::{Home, last_served};
 use data_effects::OnEffect;
 pub(crate) use health::GroupHealth;
 pub use loaded::{DocumentSource, LoadedDocuments};

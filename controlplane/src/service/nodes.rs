@@ -126,7 +126,7 @@ impl ControlPlane {
                 if self.known().revision() > 0 {
                     return Err(format!(
                         "--join: this node has a configuration of its own, which would be lost; `corelane \
-                         cluster leave {}` removes it",
+                         cluster leave {}` moves it aside",
                         directory.display()
                     ));
                 }

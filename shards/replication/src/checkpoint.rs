@@ -58,6 +58,13 @@ impl Checkpoint {
         });
     }
 
+    /// The epoch and offset of the node's last batch, if it has a complete copy of the keys. Call
+    /// [`Checkpoint::recover`] first.
+    pub fn position(&self) -> Option<LogPosition> {
+        let (_, history) = self.copy.as_ref()?;
+        Some(LogPosition { epoch: history.starts.last()?.epoch, offset: history.end })
+    }
+
     /// The mapping between journal positions and replication offsets, if the node has a complete
     /// copy of the keys.
     pub fn anchor(&self) -> Option<Anchor> {

@@ -1,14 +1,14 @@
 //! `corelane cluster`: membership, join tokens and backups.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use controlplane::Backup;
 use controlplane::api::{Management, MembersRequest, Written};
-use controlplane::placement::REPLICATION_DROPPED;
-use controlplane::{Backup, Keep, LeaveOutcome, describe_kept_identity, leave_cluster};
+use controlplane::stopped::Keep;
 
 use super::{Server, error_message, report, standby, status, token, verify};
-use crate::cli::salvage;
+use crate::cli::stopped::leave;
 use crate::cli::transfer::backup::{
     CacheAccess, FullBackup, RestoreScope, backup_all, report_secrets, restore_all,
 };
@@ -87,10 +87,10 @@ enum ClusterCommand {
     /// Remove a stopped node from its cluster, so that it can join another one. With --keep-configuration it
     /// can start a new cluster after the majority was lost.
     Leave {
-        /// Data directory of the node. Its keys stay.
+        /// Data directory of the node. Its keys stay, and what it does not keep moves to DIR/before-leave-N.
         #[arg(value_name = "DIR")]
         directory: PathBuf,
-        /// Keep the newest configuration that the node knows, and the identity of the cluster.
+        /// Keep the newest configuration and tasks that the node knows, and the identity of the cluster.
         #[arg(long)]
         keep_configuration: bool,
         /// Give the new cluster a new CA, token key and trust domain. All tokens become invalid.
@@ -171,7 +171,7 @@ pub(crate) fn cluster(options: &ClusterOptions) -> Result<(), String> {
                 (true, true) => Keep::Configuration,
                 (true, false) => Keep::ConfigurationAndIdentity,
             };
-            return leave(directory, keep);
+            return leave::run(directory, keep).map_err(|error| error.to_string());
         }
         ClusterCommand::Promote(Node { node, server }) => (Management::Promote(*node), server),
         ClusterCommand::Remove(Node { node, server }) => (Management::Remove(*node), server),
@@ -255,52 +255,4 @@ fn restore(options: &RestoreOptions) -> Result<(), String> {
         return print_text("no document differs from the backup\n");
     }
     report(&restored, options.dry_run)
-}
-
-fn leave(directory: &Path, keep: Keep) -> Result<(), String> {
-    const NO_CONFIGURATION: &str = "it belongs to no cluster, and has no configuration\n";
-
-    if !directory.join("node").exists() {
-        return Err(format!("{} is no data directory", directory.display()));
-    }
-    // The lock fails while a node is running in the directory.
-    let held = salvage::open(directory, "corelane cluster leave")?;
-    let kept = leave_cluster(directory, keep);
-    let kept = kept.map_err(|reason| format!("{}: {reason}", directory.display()))?;
-    drop(held);
-    print_text(&match kept {
-        LeaveOutcome::With(revision) => {
-            format!("it belongs to no cluster, and begins with revision {revision}\n")
-        }
-        LeaveOutcome::WithoutReplication { revision, unpaired } => {
-            if let Some(peer) = unpaired {
-                eprintln!(
-                    "warning: this ends the pairing with {peer}: the node takes writes, and neither \
-                     cluster gets those of the other. To pair them again, apply spec.cluster here, \
-                     and `standbyOf` anew in the cluster that is to be the standby"
-                );
-            }
-            format!(
-                "it belongs to no cluster, and begins with revision {revision}\n{REPLICATION_DROPPED}\n"
-            )
-        }
-        LeaveOutcome::Empty => NO_CONFIGURATION.into(),
-        LeaveOutcome::Archived(archive) => {
-            eprintln!(
-                "warning: no other voter is known to have the cluster's configuration and tasks, so \
-                 they were moved to {}. Delete that directory if you do not need them: it holds \
-                 private keys",
-                archive.display()
-            );
-            NO_CONFIGURATION.into()
-        }
-        LeaveOutcome::Renamed(old) => {
-            let new = old.with_extension("");
-            let (old, new) = (old.display(), new.display());
-            format!(
-                "it was in no cluster; it has no configuration now. `mv {old} {new}` brings the old one back\n"
-            )
-        }
-    })?;
-    describe_kept_identity(directory).map_or(Ok(()), |text| print_text(&format!("{text}\n")))
 }

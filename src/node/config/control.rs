@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use atomic_file::stored_file::FileError;
 use controlplane::api::AdminToken;
+use controlplane::stopped::Part;
 use controlplane::{Home, last_served};
 use documents::configuration::ConfigState;
 
@@ -43,7 +44,7 @@ pub(crate) fn applied(options: &ServeOptions) -> Result<Option<ConfigState>, Str
         Err(FileError::Io(file, error)) => Err(data_dir::explained(&path, &file, &error)),
         Err(newer @ FileError::Newer(_)) => Err(newer.to_string()),
         Err(damaged @ FileError::Damaged(..)) => {
-            Err(format!("{damaged}; move that file away to start without a configuration"))
+            Err(data_dir::with_remedy(&path, Part::Configuration, damaged))
         }
     }
 }

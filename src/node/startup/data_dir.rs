@@ -1,12 +1,15 @@
 //! Locates the data directory, and explains I/O errors about it.
 
+use std::fmt::Display;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use controlplane::stopped::{Part, StoredState};
 use dataplane::storage::directory::{DirectoryError, has_keys};
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
+use store::journal::HeaderError;
 
 use crate::node::options::{Listen, ServeOptions};
 
@@ -89,7 +92,34 @@ pub(crate) fn unusable(directory: &Path) -> Option<PathBuf> {
 pub(crate) fn described(directory: &Path, error: &DirectoryError) -> String {
     match error {
         DirectoryError::Io { path, error } => explained(directory, path, error),
+        DirectoryError::Identity { error: HeaderError::Version(_), .. } => error.to_string(),
+        DirectoryError::Identity { error, .. } => with_remedy(
+            directory,
+            Part::Keys,
+            format!("{} {error}", directory.join("node").display()),
+        ),
+        DirectoryError::NoIdentity { .. } => with_remedy(
+            directory,
+            Part::Keys,
+            format!("{} is missing", directory.join("node").display()),
+        ),
         other => other.to_string(),
+    }
+}
+
+/// Adds the remedy for this node to the message about a damaged `part` of its directory.
+pub(crate) fn with_remedy(directory: &Path, part: Part, message: impl Display) -> String {
+    format!("{message}\n{}", StoredState::read(directory).remedy(part))
+}
+
+/// Adds a remedy to an error from the start of the control plane or the jobs, if their files are
+/// damaged.
+pub(crate) fn with_remedy_if_damaged(directory: Option<&Path>, message: String) -> String {
+    let Some(state) = directory.map(StoredState::read) else { return message };
+
+    match state.unreadable().iter().find(|file| file.is_damage) {
+        Some(file) => format!("{message}\n{}", state.remedy(file.part)),
+        None => message,
     }
 }
 

@@ -10,12 +10,13 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use controlplane::stats::DiskStall;
+use controlplane::stopped::Part;
 use dataplane::channel::ring::{Sender, ring};
 use dataplane::replication::Replication;
 use dataplane::shard::ShardStorage;
 use dataplane::storage::bulk::Bulk;
 use dataplane::storage::delay::JournalDelay;
-use dataplane::storage::directory::{DataDirectory, DirectoryError, HowToSalvage, JOURNAL};
+use dataplane::storage::directory::{DataDirectory, DirectoryError, JOURNAL};
 use dataplane::storage::disk::RealDisk;
 use dataplane::storage::loading::{LoadPort, LoadRouter};
 use dataplane::storage::log_thread::JournalHandle;
@@ -400,7 +401,7 @@ impl StoredKeys {
             Err(error) => {
                 let text = format!("the stored keys cannot be loaded: {error}");
                 return Err(match error {
-                    RecoverError::Damaged { .. } => format!("{text}{}", HowToSalvage(&path)),
+                    RecoverError::Damaged { .. } => data_dir::with_remedy(&path, Part::Keys, text),
                     RecoverError::Io { path: file, error } => {
                         let reason = data_dir::explained(&path, &file, &error);
                         format!("the stored keys cannot be loaded: {reason}")

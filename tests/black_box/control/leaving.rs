@@ -103,3 +103,29 @@ fn a_joining_node_reports_its_tasks_and_keeps_them() {
     apply(node.admin, JOB);
     assert!(must_soon(node.admin, &["job", "tasks", "mail"]).contains("order-1"));
 }
+
+#[test]
+#[ignore = "ci: slow"]
+fn tasks_from_before_a_join_are_set_aside_for_those_of_the_cluster() {
+    let dir = Folder::new();
+    kill(start_with_task(&dir));
+    leave(&dir);
+
+    let first = start(&dir, "first", &[]);
+    apply(first.admin, JOB);
+    must_soon(first.admin, &["job", "enqueue", "mail", "--id", "order-2"]);
+    let node = start(&dir, DATA, &["--join", &token(&first)]);
+    eventually("the node has the cluster's task", SOON, || {
+        let mut grep = Command::new("grep");
+        grep.args(["-rq", "order-2"]).arg(dir.path(DATA).join("raft/jobs"));
+        grep.status().expect("run").success()
+    });
+    kill(node);
+    let own_log = fs::read(dir.path(DATA).join("jobs/log")).expect("a log");
+
+    let mut command = Command::new(support::node::binary());
+    command.args(["cluster", "leave", "--keep-configuration"]).arg(dir.path(DATA));
+    let output = String::from_utf8(command.output().expect("run").stdout).expect("text");
+    assert!(output.contains("before-leave-2/jobs/log now has the 1 task from"), "{output}");
+    assert_eq!(fs::read(dir.path(DATA).join("before-leave-2/jobs/log")).expect("a log"), own_log);
+}

@@ -136,7 +136,7 @@ fn a_survivor_recovers_from_a_lost_majority() {
     });
     let (good, printed) = leave("b", &[]);
     assert!(good && printed.contains("no configuration"), "{printed}");
-    assert!(!dir.path("b").join("before-leave-1").exists(), "other voters have its state");
+    assert!(dir.path("b").join("before-leave-1/raft/jobs").exists(), "nothing is deleted");
     let second = start(&dir, "b", &["--join", &join]);
     let _fourth = start(&dir, "d", &["--join", &join]);
     settled(&third, 3);

@@ -127,7 +127,10 @@ fn documented_commands_work() {
     for (name, expect) in [
         ("docs/cache/collections.md", &["ada\n10\n", "urgent\nreport"][..]),
         ("docs/cluster/control-plane.md", &["hello from the backend"]),
-        ("docs/cache/durability.md", &["ready\nhello\n1 key saved", "ready\nhello\nleft"]),
+        (
+            "docs/cache/durability.md",
+            &["ready\nhello\ndirectory", "\n1 key saved", "ready\nhello\nleft"],
+        ),
         ("docs/cache/import-export.md", &["OK\n", "hello\n"]),
         ("docs/jobs/jobs.md", &["\nrun ", "due at 20", "Succeeded"]),
         ("docs/jobs/tasks.md", &["mail to ann: Thank you", "run 2\nrun 3\n", "tasks: "]),

@@ -8,6 +8,7 @@ pub(crate) mod data_directory;
 pub(crate) mod demo;
 pub(crate) mod driver_choice;
 mod host_warnings;
+mod inspect;
 pub(crate) mod logging;
 pub(crate) mod manual;
 mod many_shards;

@@ -164,6 +164,18 @@ impl JobsMachine {
         self.committed().epoch
     }
 
+    /// Applies an entry of a stopped node's log. If damage has lost the start of an epoch, the changes
+    /// of that epoch still apply.
+    pub(super) fn apply_despite_gaps(&self, command: &[u8]) {
+        let Some(command) = Command::decode(command) else { return };
+        let mut committed = self.committed();
+
+        if let Command::Change { epoch, .. } = command {
+            committed.epoch = committed.epoch.max(epoch);
+        }
+        committed.run(command);
+    }
+
     /// This node's copy of the committed state.
     pub(crate) fn state(&self) -> Arc<State> {
         self.committed().state.clone()

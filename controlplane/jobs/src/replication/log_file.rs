@@ -7,6 +7,8 @@
 //! Numbers are little-endian, and the checksum is the CRC32C of the payload. A torn record at the
 //! end was never acknowledged, and is truncated. Corruption before the end is an error.
 
+mod stopped;
+
 use std::fmt;
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -47,7 +49,7 @@ impl fmt::Display for LogFileError {
             Self::Io(path, error) => write!(f, "{}: {error}", path.display()),
             Self::Damaged(path, reason) => write!(
                 f,
-                "{}: {reason}; move it away to start without a history of runs",
+                "{}: {reason}; move it away to start without its tasks and runs",
                 path.display()
             ),
         }
@@ -119,15 +121,7 @@ impl LogFile {
     /// # Errors
     /// On an I/O error.
     pub fn forget(self) -> io::Result<()> {
-        self.replace(&State::default())
-    }
-
-    /// Replaces the log's contents with `state`. The ID stays.
-    ///
-    /// # Errors
-    /// On an I/O error.
-    pub(crate) fn replace(self, state: &State) -> io::Result<()> {
-        Self::write(&self.directory, &self.identity, state).map(drop)
+        Self::write(&self.directory, &self.identity, &State::default()).map(drop)
     }
 
     /// The unique ID of this log.
@@ -224,10 +218,7 @@ fn replay(path: &Path, file: &File) -> Result<Replayed, LogFileError> {
         read_record(&mut input, &mut bytes).map_err(io)?;
         let Some(content) = payload(&bytes) else { break };
 
-        let (json, rows) = attachments::split(content);
-        let invalid = |error: &dyn fmt::Display| damaged(format!("at byte {at}: {error}"));
-        let mut changes: Vec<Change> = serde_json::from_slice(json).map_err(|it| invalid(&it))?;
-        attachments::attach(&mut changes, rows).map_err(|it| invalid(&it))?;
+        let changes = decode(content).map_err(|error| damaged(format!("at byte {at}: {error}")))?;
         changes.into_iter().for_each(|change| state.apply(change));
         at += bytes.len();
     }
@@ -239,6 +230,14 @@ fn replay(path: &Path, file: &File) -> Result<Replayed, LogFileError> {
         return Err(damaged(format!("damaged at byte {at}")));
     }
     Ok(Replayed { identity, state, end: at })
+}
+
+fn decode(content: &[u8]) -> io::Result<Vec<Change>> {
+    let (json, rows) = attachments::split(content);
+    let mut changes: Vec<Change> = serde_json::from_slice(json)?;
+
+    attachments::attach(&mut changes, rows).map_err(|it| io::Error::other(it.to_string()))?;
+    Ok(changes)
 }
 
 /// Replaces `record` with as much of the next record as the file has.

@@ -1,0 +1,211 @@
+//! The control plane's files in the data directory of a stopped node.
+//!
+//! [`StoredState`] is their only reader. It changes nothing, and skips what is damaged. Whatever
+//! converts a directory deletes nothing: it moves files to an [`Archive`](archive::Archive).
+
+mod archive;
+mod convert;
+mod remedy;
+mod summary;
+
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
+
+use atomic_file::stored_file::{self, FileError};
+use documents::configuration::ConfigState;
+use jobs::StoredJobs;
+use raft::peer::Authority;
+use raft::{LogPosition, NodeId, Replayed, replay};
+
+use super::files::{self, CONFIGURATION, Files, Saved};
+use super::machine::{ConfigMachine, Replicated};
+use super::{CONFIG_DIR, ClusterIdentity, JOBS_DIR};
+pub use archive::is_archive;
+pub use convert::{ConvertError, Converted, Keep, KeptIdentity};
+pub use summary::{CacheCopy, MemberRole, Summary};
+
+/// A part of a data directory that has its own remedy when it is damaged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Part {
+    /// The journal, the snapshots, and the file `node`.
+    Keys,
+    /// The folders `cluster` and `raft`.
+    Cluster,
+    /// The file `configuration`.
+    Configuration,
+    /// The file `jobs/log`.
+    OwnJobs,
+    /// The file `identity`.
+    Identity,
+}
+
+/// A file, or a range of one, that cannot be read.
+#[derive(Clone, Debug)]
+pub struct Unreadable {
+    /// The part to which the file belongs.
+    pub part: Part,
+    /// A message that names the file.
+    pub message: String,
+    /// Whether the content is damaged. Otherwise access has failed, or a newer release has written it.
+    pub is_damage: bool,
+}
+
+/// The readable configuration, jobs and membership in a data directory.
+#[derive(Debug, Default)]
+pub struct StoredState {
+    directory: PathBuf,
+    /// `None` if the directory belongs to no cluster.
+    member: Option<StoredMember>,
+    /// The newer one of the file and the Raft log. Its last change may not have been acknowledged.
+    configuration: Option<ConfigState>,
+    /// The standalone job log. A member does not run its tasks.
+    own_jobs: Option<StoredJobs>,
+    /// The identity that an earlier recovery has left for the next cluster.
+    identity: Option<ClusterIdentity>,
+    unreadable: Vec<Unreadable>,
+}
+
+/// The files of a cluster's member. Each is `None` or empty if it is missing or unreadable.
+#[derive(Debug, Default)]
+struct StoredMember {
+    saved: Option<Saved>,
+    authorities: Vec<Authority>,
+    replicated: Option<Replicated>,
+    voters: Vec<NodeId>,
+    jobs: Option<StoredJobs>,
+    job_log: Option<LogPosition>,
+}
+
+impl StoredState {
+    /// Reads a data directory.
+    pub fn read(directory: &Path) -> Self {
+        let mut state = Self { directory: directory.to_owned(), ..Self::default() };
+
+        let has_logs = [CONFIG_DIR, JOBS_DIR].iter().any(|dir| has_files(&directory.join(dir)));
+        if has_logs || directory.join(files::DIR).exists() {
+            state.member = Some(state.read_member());
+        }
+
+        let served = stored_file::read(&directory.join(CONFIGURATION), CONFIGURATION);
+        let served: Option<ConfigState> = state.checked(Part::Configuration, served).flatten();
+        let logged = state.replicated().map(|it| ConfigState::clone(&it.configuration));
+        state.configuration = served.into_iter().chain(logged).max_by_key(ConfigState::revision);
+
+        let mut damage = Vec::new();
+        match StoredJobs::read_standalone(directory, &mut damage) {
+            Ok(jobs) => state.own_jobs = jobs,
+            Err(error) => state.add_failure(Part::OwnJobs, error),
+        }
+        state.add_damage(Part::OwnJobs, damage);
+
+        state.identity = state.checked(Part::Identity, ClusterIdentity::read(directory)).flatten();
+        state
+    }
+
+    /// The files and ranges that were skipped.
+    pub fn unreadable(&self) -> &[Unreadable] {
+        &self.unreadable
+    }
+
+    /// Whether the node is a member, and a cluster with another voter may go on without it.
+    pub fn may_have_other_voters(&self) -> bool {
+        self.member.as_ref().is_some_and(|member| member.has_other_voters() != Some(false))
+    }
+
+    fn replicated(&self) -> Option<&Replicated> {
+        self.member.as_ref()?.replicated.as_ref()
+    }
+
+    fn read_member(&mut self) -> StoredMember {
+        let directory = self.directory.clone();
+        let owner = files::number(&directory).ok();
+
+        let saved = self.checked(Part::Cluster, Files::read(&directory)).flatten();
+        let authorities = Files::read_authorities(&directory);
+        let authorities = self.checked(Part::Cluster, authorities).unwrap_or_default();
+        let mut member = StoredMember { saved, authorities, ..StoredMember::default() };
+
+        let config = self.read_log(CONFIG_DIR, |dir| {
+            let (mut machine, replicated) = ConfigMachine::new(None);
+            let replayed = replay(dir, owner, &mut machine)?;
+            Ok((replicated.borrow().clone(), replayed))
+        });
+        if let Some((replicated, replayed)) = config {
+            member.replicated = Some(replicated);
+            member.voters = replayed.voters;
+        }
+
+        let jobs = self.read_log(JOBS_DIR, |dir| StoredJobs::read_replicated(dir, owner));
+        if let Some((jobs, replayed)) = jobs {
+            member.jobs = jobs;
+            member.job_log = replayed.position;
+            if member.voters.is_empty() {
+                member.voters = replayed.voters;
+            }
+        }
+        member
+    }
+
+    /// Reads the Raft log in the subdirectory `name` with `read`, unless that directory is empty.
+    fn read_log<T>(
+        &mut self,
+        name: &str,
+        read: impl FnOnce(&Path) -> std::io::Result<(T, Replayed)>,
+    ) -> Option<(T, Replayed)> {
+        let dir = self.directory.join(name);
+        if !has_files(&dir) {
+            return None;
+        }
+
+        match read(&dir) {
+            Ok((state, mut replayed)) => {
+                self.add_damage(Part::Cluster, std::mem::take(&mut replayed.damage));
+                Some((state, replayed))
+            }
+            Err(error) => {
+                self.add_failure(Part::Cluster, format_args!("{}: {error}", dir.display()));
+                None
+            }
+        }
+    }
+
+    fn checked<T>(&mut self, part: Part, read: Result<T, FileError>) -> Option<T> {
+        let record = |error: FileError| {
+            let is_damage = matches!(error, FileError::Damaged(..));
+            self.unreadable.push(Unreadable { part, message: error.to_string(), is_damage });
+        };
+        read.map_err(record).ok()
+    }
+
+    fn add_damage(&mut self, part: Part, messages: Vec<String>) {
+        let damage = |message| Unreadable { part, message, is_damage: true };
+        self.unreadable.extend(messages.into_iter().map(damage));
+    }
+
+    fn add_failure(&mut self, part: Part, error: impl Display) {
+        self.unreadable.push(Unreadable { part, message: error.to_string(), is_damage: false });
+    }
+}
+
+impl StoredMember {
+    fn node(&self) -> Option<NodeId> {
+        self.saved.as_ref().map(|saved| saved.identity.node)
+    }
+
+    /// `None` if the readable files do not tell.
+    fn has_other_voters(&self) -> Option<bool> {
+        match (&self.voters[..], self.node()) {
+            ([], _) | ([_], None) => None,
+            ([voter], Some(own)) => Some(*voter != own),
+            _ => Some(true),
+        }
+    }
+}
+
+/// Whether a directory has or may have files. Standalone nodes have empty folders for the Raft logs.
+fn has_files(dir: &Path) -> bool {
+    match std::fs::read_dir(dir) {
+        Ok(mut files) => files.next().is_some(),
+        Err(error) => error.kind() == std::io::ErrorKind::PermissionDenied,
+    }
+}
