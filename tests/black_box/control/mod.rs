@@ -11,6 +11,7 @@ mod light_members;
 pub(crate) mod limits;
 mod loaded;
 mod namespaces;
+mod procedures;
 mod proxy_only;
 pub(crate) mod recovery;
 mod voters;

@@ -1,0 +1,82 @@
+//! Follows the recovery procedures of the manual for each kind of survivor, and compares the result
+//! with a ledger. `CORELANE_SEED` selects other cases for CI, and other companions of the survivor.
+
+mod ledger;
+mod page;
+mod steps;
+mod world;
+
+use base::rng::Rng;
+use support::machines::Machines;
+use support::scripts::seed;
+
+use world::{Survivor, World};
+
+/// The number of procedures that CI follows, for one survivor.
+const SAMPLE: usize = 3;
+
+/// The state of the cluster in which a procedure begins.
+#[derive(Clone, Copy)]
+enum Procedure {
+    Running(fn(World)),
+    /// All nodes were killed. These procedures get copies of one cluster, which saves time.
+    Stopped(fn(World)),
+}
+
+const PROCEDURES: [(&str, Procedure); 9] = [
+    ("running: damaged keys", Procedure::Running(steps::replace_a_node_with_damaged_keys)),
+    ("running: damaged log", Procedure::Running(steps::replace_a_node_with_a_damaged_log)),
+    ("stopped: salvage keys", Procedure::Stopped(steps::salvage_damaged_keys)),
+    ("stopped: salvage log", Procedure::Stopped(steps::salvage_a_damaged_log)),
+    ("stopped: new cluster", Procedure::Stopped(steps::start_a_new_cluster)),
+    ("stopped: survivors' backup", Procedure::Stopped(steps::back_up_the_survivors)),
+    ("stopped: undo", Procedure::Stopped(steps::undo_a_leave)),
+    ("stopped: restore", Procedure::Stopped(steps::restore_a_backup)),
+    ("stopped: roll back", Procedure::Stopped(steps::roll_back_the_cache)),
+];
+
+fn run(survivor: Survivor, procedures: &[(&str, Procedure)], rng: &mut Rng) {
+    let mut stopped = None;
+
+    for (name, procedure) in procedures {
+        println!("case: {survivor:?}, {name}");
+
+        // Nodes keep calling the ports of lost nodes, so no other test may get those.
+        Machines::new(1).on(0, || match procedure {
+            Procedure::Running(follow) => follow(World::generate(survivor, rng)),
+            Procedure::Stopped(follow) => {
+                let world = stopped.get_or_insert_with(|| World::generate(survivor, rng));
+                follow(world.kill_and_copy());
+            }
+        });
+    }
+}
+
+#[test]
+#[ignore = "ci: needs root"]
+fn sampled_procedures_lose_nothing() {
+    let mut rng = Rng::new(seed());
+    let survivor = Survivor::ALL[rng.below(Survivor::ALL.len())];
+
+    let mut all = PROCEDURES.to_vec();
+    let sample: Vec<_> = (0..SAMPLE).map(|_| all.swap_remove(rng.below(all.len()))).collect();
+    run(survivor, &sample, &mut rng);
+}
+
+/// `CORELANE_CASE='Spare, stopped'` runs only the cases with that text in their name.
+#[test]
+#[ignore = "all: slow, needs root"]
+fn all_procedures_lose_nothing() {
+    let text = std::env::var("CORELANE_CASE").unwrap_or_default();
+    let mut rng = Rng::new(seed());
+    let mut count = 0;
+
+    for survivor in Survivor::ALL {
+        let mut procedures = PROCEDURES.to_vec();
+        procedures.retain(|(name, _)| format!("{survivor:?}, {name}").contains(&text));
+
+        count += procedures.len();
+        run(survivor, &procedures, &mut rng);
+    }
+    assert!(count > 0, "no case has {text} in its name");
+}
