@@ -11,13 +11,14 @@
 //! ```
 
 use std::net::TcpListener;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dataplane::publish::Publisher;
 use driver::tls::TlsConfigs;
 
 use crate::node::cluster::mesh::MeshInbox;
+use crate::node::cluster::rejoin::Rejoin;
 use crate::node::config::acme;
 use crate::node::observe::logging::Log;
 use crate::node::options::ServeOptions;
@@ -50,8 +51,12 @@ pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Res
 
     let mut inherited = Inheritance::receive(options)
         .map_err(|error| format!("cannot take over from the previous process: {error}"))?;
-    serve(options, log, early, &mut inherited)
-        .inspect_err(|reason| inherited.report_failure(reason))
+    let served = serve(options, log, early, &mut inherited);
+
+    match served.inspect_err(|reason| inherited.report_failure(reason))? {
+        Some(rejoin) => rejoin.finish(log).map_err(|error| error.to_string()),
+        None => Ok(()),
+    }
 }
 
 fn serve(
@@ -59,11 +64,11 @@ fn serve(
     log: &Log,
     early: &EarlyHangup,
     inherited: &mut Inheritance,
-) -> Result<(), String> {
+) -> Result<Option<Rejoin>, String> {
     let program = inherited.program();
     let prepared = check(options, inherited)?;
     if inherited.is_check() {
-        return Ok(());
+        return Ok(None);
     }
 
     let phases = PhaseOptions::new(options);
@@ -95,6 +100,7 @@ fn serve(
 
     node.take_over(inherited)?;
     node.start_sole_services(phases.take_over, prepared.sentinel, certificates)?;
+    let rejoin = node.watch_initial_peers(&program)?;
 
     // Flush so that all startup messages precede `ready`.
     log.flush();
@@ -108,7 +114,8 @@ fn serve(
     });
     inherited.report_ready();
 
-    node.run(loaded, prepared.sockets, program, NodeFlags::new(options.clone()))
+    node.run(loaded, prepared.sockets, program, NodeFlags::new(options.clone()))?;
+    Ok(Some(rejoin))
 }
 
 /// Validates all that an upgrade must know before the previous process stops, and binds the sockets.
@@ -236,6 +243,14 @@ impl StartingNode {
                 .map_err(|error| format!("cannot start the Sentinel: {error}"))?;
         }
         acme::start(options.acme, &self.control.plane, storage.path.clone(), &self.control.orders)
+    }
+
+    fn watch_initial_peers(&self, program: &Path) -> Result<Rejoin, String> {
+        let Control { plane, orders, .. } = &self.control;
+        let DataPlane { shards, storage, .. } = &self.data;
+
+        Rejoin::watch(plane, orders, shards, storage.path.as_deref(), program)
+            .map_err(|error| format!("cannot start a thread: {error}"))
     }
 
     /// Serves until the node is shut down or upgraded.

@@ -156,7 +156,11 @@ impl Discovery {
         }
     }
 
-    async fn probe_others(&self) -> Vec<(&str, io::Result<PeerState>)> {
+    pub(super) fn secret(&self) -> &SharedSecret {
+        &self.secret
+    }
+
+    pub(super) async fn probe_others(&self) -> Vec<(&str, io::Result<PeerState>)> {
         let others = self.peers.iter().map(String::as_str).filter(|peer| *peer != self.name);
         join_all(others.map(|peer| async move { (peer, probe(peer, peer, &self.secret).await) }))
             .await

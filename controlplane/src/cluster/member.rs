@@ -520,6 +520,9 @@ impl Member {
         if call == super::renewal::RENEW_INVALID {
             return Ok(written(&self.renew_invalid(&read(body)?)?)?);
         }
+        if call == super::successor::COVERAGE {
+            return Ok(written(&self.coverage(body)?)?);
+        }
 
         let node = caller.node.ok_or(ONLY_MEMBERS)?;
         if self.replicated.borrow().removed.contains(&node) {

@@ -47,6 +47,7 @@ mod stalls;
 mod standby;
 pub mod stats;
 pub mod stopped;
+mod successor;
 pub(crate) mod tap;
 mod tasks;
 mod upgrade;
@@ -103,6 +104,7 @@ pub use standby::{
 };
 pub use stats::ByNode;
 pub(crate) use stats::{NodeStats, SlowCommand, StatsSource, gateway_edges};
+pub(crate) use successor::Coverage;
 pub use workload::{
     AuthorityList, CertificateRequest, IssuedCertificate, WorkloadKey,
     authorities as authorities_pem, certificates_of, trust_bundle,

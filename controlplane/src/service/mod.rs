@@ -27,6 +27,7 @@ mod replication;
 mod restore;
 mod small_replicas;
 mod stats;
+mod successor;
 mod switchover_preview;
 mod tap;
 mod upgrade;
@@ -149,6 +150,7 @@ pub struct ControlPlane {
     awaits_voters: AtomicBool,
     /// Whether an upgrade has given the data directory to a new process.
     is_released: AtomicBool,
+    replaced: successor::Replaced,
     peer: PeerOptions,
     jobs: Arc<JobService>,
     tasks: health::Tasks,
@@ -197,6 +199,7 @@ impl ControlPlane {
             is_joining: is_joining.into(),
             awaits_voters: is_joining.into(),
             is_released: false.into(),
+            replaced: successor::Replaced::default(),
             peer,
             tasks: health::Tasks { jobs: jobs.clone(), journal: Arc::new(|| None) },
             jobs,

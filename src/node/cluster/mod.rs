@@ -5,6 +5,7 @@ pub(crate) mod limits;
 pub(crate) mod mesh;
 pub(crate) mod peers;
 pub(crate) mod ports;
+pub(crate) mod rejoin;
 pub(crate) mod replication;
 pub(crate) mod scheduler;
 mod standby;

@@ -1,7 +1,12 @@
 //! Nodes that join with `--proxy-only`, and what a removed node reports.
 
+use std::fs;
+use std::net::TcpListener;
+
 use support::commands::{apply_soon, must, refused, run_with};
+use support::http_client::HttpClient;
 use support::http_node::Folder;
+use support::machines::Machines;
 use support::{Node, Options, eventually, http};
 
 use super::control_plane::{SOON, in_role, settled, start, status, token};
@@ -62,5 +67,65 @@ fn a_proxy_only_node_gets_no_vote_and_no_keys_until_it_is_removed() {
     eventually("it says so", SOON, || {
         http::get(proxy.admin, "/readyz").2 == "removed from the cluster\n"
             && run_with(proxy.admin, &["status"], "").out.contains("node_removed")
+    });
+}
+
+fn route(text: &str) -> String {
+    format!(
+        "apiVersion: gateway.networking.k8s.io/v1\nkind: HTTPRoute\nmetadata: {{name: site}}\n\
+         spec: {{rules: [{{filters: [{{type: DirectResponse, directResponse: {{status: 200, body: {text}}}}}]}}]}}\n"
+    )
+}
+
+/// The flags of a pod of the chart. Its ports begin with `hundreds`, and only pod 71 is an initial peer.
+fn pod(dir: &Folder, hundreds: u16) -> Options {
+    let flags = [
+        ("--data-dir", dir.path(&hundreds.to_string()).display().to_string()),
+        ("--peer", format!("127.0.0.1:{hundreds}00")),
+        ("--admin", format!("127.0.0.1:{hundreds}01")),
+        ("--http", format!("127.0.0.1:{hundreds}80")),
+        ("--initial-peers", "127.0.0.1:7100".into()),
+        ("--cluster-secret-file", dir.write("secret", "0123456789abcdef").display().to_string()),
+    ];
+    flags
+        .into_iter()
+        .fold(Options::default(), |options, (flag, value)| options.arg(flag).arg(value))
+}
+
+/// The body of `/`; `None` while the node restarts.
+fn page(node: &Node) -> Option<String> {
+    let response = HttpClient::try_connect(node.http[0]).ok()?.try_get("/").ok()?;
+    String::from_utf8(response.body).ok()
+}
+
+#[test]
+#[ignore = "ci: needs root"]
+fn a_proxy_only_node_follows_a_new_cluster_once_that_has_routes() {
+    Machines::new(1).on(0, || {
+        let dir = Folder::new();
+        let first = Node::start_with(pod(&dir, 71));
+        apply_soon(first.admin, &route("old"));
+        let mut proxy = Node::start_with(pod(&dir, 72).arg("--proxy-only"));
+        eventually("it has the route", SOON, || page(&proxy).as_deref() == Some("old"));
+
+        drop(first);
+        fs::remove_dir_all(dir.path("71")).expect("the volume is lost");
+        eventually("the ports are free", SOON, || {
+            [7100, 7101, 7180].iter().all(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
+        });
+        let first = Node::start_with(pod(&dir, 71));
+        eventually("it reports the new cluster", SOON, || {
+            run_with(proxy.admin, &["status"], "").out.contains("cluster_replaced")
+        });
+        assert_eq!(http::get(proxy.admin, "/readyz").0, 200);
+        assert_eq!(page(&proxy).as_deref(), Some("old"));
+
+        apply_soon(first.admin, &route("new"));
+        eventually("it has the new route", 3 * SOON, || {
+            assert_eq!(proxy.try_wait(), None, "{}", proxy.output());
+            page(&proxy).as_deref() == Some("new")
+        });
+        eventually("it is a member", SOON, || status(&first)["nodes"][1]["proxyOnly"] == true);
+        assert!(dir.path("72/before-leave-1/cluster/node").exists());
     });
 }

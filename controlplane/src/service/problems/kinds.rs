@@ -45,6 +45,7 @@ kinds! {
     NO_QUORUM "no_quorum" Critical: "Start the stopped nodes, or repair the network between them. If most voters are gone for good, stop a survivor, and start a new cluster from it with `corelane cluster leave DIR --keep-configuration`.";
     NODE_DOWN "node_down" Critical: "Start the node. If it is gone for good, run `corelane cluster remove`.";
     NODE_REMOVED "node_removed" Critical: "Stop the node. To use it again, run `corelane cluster leave DIR`, and let it join with a new token.";
+    CLUSTER_REPLACED "cluster_replaced" Critical: "Apply or restore the routes in the new cluster; the node then joins it by itself. To join without them, stop the node, and run `corelane cluster leave DIR`.";
     NODE_NOT_WORKING "node_not_working" Critical: "Check the node's disk, and that other nodes can connect to its peer port. Its log has the details.";
     TASK_FAILED "task_failed" Critical: "Free disk space, or repair the disk and restart the node. Its log has the details.";
     DISK_STALLED "disk_stalled" Critical: "Check the device of the data directory, and other programs that use it.";

@@ -55,6 +55,8 @@ struct Observations {
     is_cache_split: bool,
     /// The name of this node, if it was removed from its cluster.
     removed_node: Option<String>,
+    /// The name of this node, if its initial peers belong to another cluster.
+    replaced_node: Option<String>,
     /// The current time in Unix seconds.
     now: u64,
 }
@@ -92,6 +94,11 @@ impl ControlPlane {
             handshake_faults: self.cluster.get().map(Cluster::handshake_faults).unwrap_or_default(),
             is_cache_split: self.cluster.get().is_some_and(Cluster::is_cache_split),
             removed_node: self.cluster.get().filter(|it| it.is_removed()).map(Cluster::own_name),
+            replaced_node: self
+                .cluster
+                .get()
+                .filter(|_| self.replaced.get())
+                .map(Cluster::own_name),
             status,
             health,
             edges,
@@ -112,6 +119,12 @@ impl Observations {
     /// All problems, critical ones first. One that several nodes report is listed once.
     fn problems(&self) -> Vec<Problem> {
         // All that such a node knows of the others is outdated.
+        if let Some(name) = &self.replaced_node {
+            let cause =
+                "its initial peers belong to another cluster, and it serves its last configuration";
+            let problem = kinds::CLUSTER_REPLACED.problem(format!("Node {name}"), cause);
+            return vec![Problem { nodes: vec![name.clone()], ..problem }];
+        }
         if let Some(name) = &self.removed_node {
             let cause = "was removed from its cluster, and still serves its last configuration";
             let problem = kinds::NODE_REMOVED.problem(format!("Node {name}"), cause);
