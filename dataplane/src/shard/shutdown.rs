@@ -5,11 +5,12 @@
 
 use std::sync::atomic::Ordering;
 
+use cache::shard::DrainScope;
 use driver::Driver;
 use shards::time::Nanos;
 
 use super::upgrade::KEEP_ALIVE_GRACE;
-use super::{DrainScope, EventLoop, RunState, UpgradePhase};
+use super::{EventLoop, RunState, UpgradePhase};
 
 impl<D: Driver> EventLoop<D> {
     /// Applies the requested run state. Returns `true` if the shard must stop now.
@@ -45,12 +46,11 @@ impl<D: Driver> EventLoop<D> {
     /// Closes idle clients, and lets Redis clients run their commands in `scope`. While it
     /// `is_in_grace`, the drain only tells HTTP clients to reconnect.
     pub(super) fn drain_clients(&mut self, is_in_grace: bool, scope: DrainScope) {
-        let (mut cx, protocols, front) = self.split();
         if is_in_grace {
-            front.enter_proxies(cx.now, |proxies, cx| proxies.end_keep_alive(cx));
+            self.front.enter_proxies(self.now, |proxies, cx| proxies.end_keep_alive(cx));
         } else {
-            protocols.drain_redis_clients(&mut cx, scope);
-            front.enter_proxies(cx.now, |proxies, cx| proxies.drain(cx));
+            self.cache.drain_clients(&mut self.driver, scope);
+            self.front.enter_proxies(self.now, |proxies, cx| proxies.drain(cx));
         }
     }
 

@@ -8,19 +8,16 @@
 
 #![forbid(unsafe_code)]
 
-use std::fs::File;
 use std::io;
-use std::os::fd::OwnedFd;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
+use cache::shard::{DrainScope, Stage};
 use driver::{Driver, Wait};
 use driver::{Owner, Service};
 use replication::millis;
 use shards::time::Nanos;
 use store::journal::Recorder;
 
-use super::{DrainScope, EventLoop, Outstanding};
+use super::{EventLoop, Outstanding, UpgradePhase};
 use crate::storage::loading::{LoadPort, LoadStep};
 use crate::storage::transfer::KeyExport;
 
@@ -44,112 +41,6 @@ pub(super) const KEEP_ALIVE_GRACE: Nanos = millis(2_000);
 /// How often a process that only stays for its streams looks for other connections to close.
 const SWEEP_INTERVAL: Nanos = Nanos::SECOND;
 const POLL_INTERVAL: Nanos = Nanos::MILLISECOND;
-
-/// The phase of an upgrade that a shard must follow.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum UpgradePhase {
-    /// No upgrade is in progress.
-    #[default]
-    Serve,
-    /// The new process of a hot upgrade is starting, and accepts no connections yet.
-    Standby,
-    /// The old process closes its Redis clients, and passes its last key changes to the new
-    /// process. It keeps serving proxy traffic.
-    ReleaseCache,
-    /// The journal is closed, and the old process frees the memory of its keys.
-    DropKeys,
-    /// The new process serves. The old one accepts no connection and drains.
-    Retire,
-}
-
-/// A shard's progress in handing its keys over to the new process of a hot upgrade
-/// ([`UpgradePhase::ReleaseCache`]).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-enum Stage {
-    #[default]
-    Open,
-    /// The shard admits no Redis client.
-    Closed,
-    /// The node has no Redis client, and none of this shard's commands is in progress.
-    Idle,
-    /// The shard's store no longer changes.
-    Frozen,
-}
-
-/// The state of a hot upgrade that a shard shares with the control plane.
-#[derive(Debug, Default)]
-pub struct UpgradeHandle {
-    phase: AtomicU8,
-    stage: AtomicU8,
-    export_file: OnceLock<Weak<File>>,
-    released: OnceLock<io::Result<()>>,
-    /// How long the old process serves its streams, in nanoseconds.
-    stream_timeout: AtomicU64,
-    /// Whether a script was running when the shard last reported its gauges.
-    pub runs_script: AtomicBool,
-    filter_sockets: Mutex<FilterSockets>,
-}
-
-/// The sockets that carry the commands of Lua filters between the processes of an upgrade. The shard
-/// takes them when its phase changes.
-#[derive(Debug, Default)]
-struct FilterSockets {
-    predecessors: Vec<OwnedFd>,
-    successor: Option<OwnedFd>,
-}
-
-impl UpgradeHandle {
-    /// Sets the upgrade phase. The caller wakes the shard.
-    pub fn set_phase(&self, phase: UpgradePhase) {
-        self.phase.store(phase as u8, Ordering::Release);
-    }
-
-    /// Lets responses that have begun, tunnels and TCP connections go on for `timeout` from the start
-    /// of [`UpgradePhase::Retire`], even beyond the drain deadline.
-    pub fn keep_streams(&self, timeout: Nanos) {
-        self.stream_timeout.store(timeout.0, Ordering::Release);
-    }
-
-    /// The current upgrade phase.
-    #[inline]
-    pub fn phase(&self) -> UpgradePhase {
-        match self.phase.load(Ordering::Acquire) {
-            0 => UpgradePhase::Serve,
-            1 => UpgradePhase::Standby,
-            2 => UpgradePhase::ReleaseCache,
-            3 => UpgradePhase::DropKeys,
-            _ => UpgradePhase::Retire,
-        }
-    }
-
-    /// Makes the shard write its keys to `file` when it hands the cache over to the new process of
-    /// an upgrade.
-    pub fn export_keys_to(&self, file: &Arc<File>) {
-        self.export_file.get_or_init(|| Arc::downgrade(file));
-    }
-
-    /// Makes the shard run the commands that the previous process's Lua filters send over `socket`.
-    /// Call this before [`UpgradePhase::Serve`].
-    pub fn serve_filters_of(&self, socket: OwnedFd) {
-        self.filter_sockets().predecessors.push(socket);
-    }
-
-    /// Makes the shard send the commands of its Lua filters over `socket` to the new process. Call
-    /// this before [`UpgradePhase::Retire`].
-    pub fn send_filters_to(&self, socket: OwnedFd) {
-        self.filter_sockets().successor = Some(socket);
-    }
-
-    fn filter_sockets(&self) -> MutexGuard<'_, FilterSockets> {
-        self.filter_sockets.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// The result of handing the shard's keys over to the new process
-    /// ([`UpgradePhase::ReleaseCache`]); `None` until that has finished.
-    pub fn released(&self) -> Option<&io::Result<()>> {
-        self.released.get()
-    }
-}
 
 /// The state of a hot upgrade that is private to one shard's thread.
 #[derive(Default)]
@@ -242,21 +133,15 @@ impl<D: Driver> EventLoop<D> {
             return;
         }
 
-        let sockets = std::mem::take(&mut *self.handle.upgrade.filter_sockets());
-        let (mut cx, protocols, _) = self.split();
-        for socket in sockets.predecessors {
-            protocols.filter_client.add_predecessor(&mut cx, socket);
-        }
-        if let Some(socket) = sockets.successor {
-            protocols.filter_client.set_successor(&mut cx, socket);
-        }
+        let sockets = self.handle.upgrade.take_filter_sockets();
+        self.cache.adopt_filter_sockets(&mut self.driver, sockets);
     }
 
     fn import_keys(&mut self) {
         let Some(port) = &mut self.upgrade.import else { return };
-        match port.step(&mut self.shard.store, self.now) {
+        match port.step(&mut self.cache.shard.store, self.now) {
             Ok(LoadStep::Loaded) => {
-                self.handle.loaded_bytes.set(self.shard.store.memory_used() as u64);
+                self.handle.loaded_bytes.set(self.cache.shard.store.memory_used() as u64);
                 self.wait = Wait::Poll;
             }
             Ok(LoadStep::Waiting) => self.wait = self.wait.at_most(POLL_INTERVAL.0),
@@ -271,26 +156,25 @@ impl<D: Driver> EventLoop<D> {
         }
         self.wait = self.wait.at_most(POLL_INTERVAL.0);
         let elapsed = self.now.mono.since(self.upgrade.since);
-        let (mut cx, protocols, _) = self.split();
         if elapsed >= REDIS_ABORT_TIMEOUT {
-            protocols.abort_redis_clients(&mut cx);
+            self.cache.abort_clients(&mut self.driver);
         } else if elapsed >= REDIS_TIMEOUT {
-            protocols.drain_redis_clients(&mut cx, DrainScope::Started);
+            self.cache.drain_clients(&mut self.driver, DrainScope::Started);
         } else if elapsed >= REDIS_GRACE {
-            protocols.drain_redis_clients(&mut cx, DrainScope::Received);
+            self.cache.drain_clients(&mut self.driver, DrainScope::Received);
         }
 
         let stage = self.upgrade.stage;
-        let is_everywhere =
-            self.node.iter().all(|it| it.upgrade.stage.load(Ordering::Acquire) >= stage as u8);
+        let is_everywhere = self.node.iter().all(|it| it.upgrade.has_reached(stage));
         self.upgrade.stage = match stage {
             Stage::Open if elapsed >= ACCEPT_GRACE && self.waiting_clients() == 0 => Stage::Closed,
             Stage::Closed if is_everywhere && self.has_finished_commands() => Stage::Idle,
             Stage::Idle if is_everywhere => {
-                self.commit.stop_snapshots();
-                self.end_commit()?;
-                let file = self.handle.upgrade.export_file.get().and_then(Weak::upgrade);
-                self.upgrade.export = file.map(|file| Box::new(KeyExport::new(&self.shard, file)));
+                self.cache.stop_snapshots();
+                self.cache.end_commit(&mut self.driver)?;
+                let file = self.handle.upgrade.export_file();
+                self.upgrade.export =
+                    file.map(|file| Box::new(KeyExport::new(&self.cache.shard, file)));
                 Stage::Frozen
             }
             Stage::Frozen => {
@@ -299,12 +183,12 @@ impl<D: Driver> EventLoop<D> {
             }
             _ => stage,
         };
-        self.handle.upgrade.stage.store(self.upgrade.stage as u8, Ordering::Release);
+        self.handle.upgrade.set_stage(self.upgrade.stage);
         Ok(())
     }
 
     fn has_finished_commands(&mut self) -> bool {
-        if !self.node[0].clients.of(Owner::Resp).is_empty() || self.protocols.is_rebalancing() {
+        if !self.node[0].clients.of(Owner::Resp).is_empty() || self.cache.is_rebalancing() {
             return false;
         }
         let since = *self.upgrade.empty_since.get_or_insert(self.now.mono);
@@ -315,25 +199,26 @@ impl<D: Driver> EventLoop<D> {
     }
 
     fn export_keys(&mut self) {
-        match self.upgrade.export.as_mut().map_or(Ok(true), |export| export.step(&self.shard)) {
+        match self.upgrade.export.as_mut().map_or(Ok(true), |export| export.step(&self.cache.shard))
+        {
             Ok(false) => self.wait = Wait::Poll,
             outcome => {
                 self.upgrade.export = None;
-                self.handle.upgrade.released.get_or_init(|| outcome.map(drop));
+                self.handle.upgrade.set_released(outcome.map(drop));
             }
         }
     }
 
     fn drop_keys(&mut self) {
-        if let Some(recorder) = self.shard.store.recorder.take() {
+        if let Some(recorder) = self.cache.shard.store.recorder.take() {
             self.upgrade.detached_recorder = Some(recorder);
         }
-        self.shard.store.flush_all();
+        self.cache.shard.store.flush_all();
     }
 
     /// Whether the old process of an upgrade still has time for its streams.
     pub(super) fn keeps_streams(&self) -> bool {
-        let timeout = Nanos(self.handle.upgrade.stream_timeout.load(Ordering::Acquire));
+        let timeout = self.handle.upgrade.stream_timeout();
         self.upgrade.is_retiring() && self.now.mono < self.upgrade.since.after(timeout)
     }
 

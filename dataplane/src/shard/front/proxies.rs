@@ -8,15 +8,14 @@ use std::sync::Arc;
 use driver::net::trusted::TrustedProxies;
 use driver::telemetry::{ProxyStats, Stages, TcpStats};
 use driver::{ConnKey, Driver, Event, Gather, Listener, Owner, Socket, Wait};
-use proxy::scripting::InterpreterFactory;
 use proxy::{ErrorCounts, HttpProxy, ProxyError, ShardCache, TcpProxy, TcpSetup};
+use scripting::InterpreterFactory;
 use shards::ids::{ClientId, ShardId};
 use shards::time::{Nanos, Now};
 
-use super::FrontContext;
 use super::lazy_protocol::LazyProtocol;
+use super::{FrontContext, FrontMessage};
 use crate::shard::ShardHandle;
-use crate::shard::links::FrontMessage;
 use crate::shard::message::AcceptedConn;
 use crate::shard::shortage::Shortage;
 
