@@ -41,7 +41,7 @@ pub struct Identity {
     pub seed: u64,
 }
 
-/// Error from opening a data directory. The message names the path and a remedy.
+/// Error from opening a data directory. The message names the path.
 #[derive(Debug)]
 pub enum DirectoryError {
     /// Another process holds the directory's lock.
@@ -93,37 +93,15 @@ impl fmt::Display for DirectoryError {
                 path.display()
             ),
             Self::Identity { path, error } => {
-                write!(f, "{} {error}", path.join(IDENTITY).display())?;
-                if !matches!(error, HeaderError::Version(_)) {
-                    write!(f, "{}", HowToSalvage(path))?;
-                }
-                Ok(())
+                write!(f, "{} {error}", path.join(IDENTITY).display())
             }
-            Self::NoIdentity { path } => {
-                let file = path.join(IDENTITY);
-                write!(f, "{} is missing{}", file.display(), HowToSalvage(path))
-            }
+            Self::NoIdentity { path } => write!(f, "{} is missing", path.join(IDENTITY).display()),
             Self::Io { path, error } => write!(f, "{}: {error}", path.display()),
         }
     }
 }
 
 impl std::error::Error for DirectoryError {}
-
-/// Suffix for error messages that suggests `corelane salvage` for this directory.
-#[derive(Clone, Copy, Debug)]
-pub struct HowToSalvage<'a>(pub &'a Path);
-
-impl fmt::Display for HowToSalvage<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let path = self.0.display();
-        write!(
-            f,
-            "\nto copy all readable keys to a new directory, run: corelane salvage {path} \
-             --to NEW_DIR"
-        )
-    }
-}
 
 /// An open data directory, locked until it is dropped.
 #[derive(Debug)]
@@ -171,32 +149,6 @@ impl DataDirectory {
             }
         };
         Ok(Self { path: path.to_owned(), identity, _lock: lock })
-    }
-
-    /// Opens a directory for salvage, even if its identity file is damaged or missing. In that case
-    /// `seed` replaces the lost seed. Also returns whether the original seed is known.
-    ///
-    /// # Errors
-    /// Fails if the directory is locked, was written by a newer release, or is inaccessible.
-    pub fn open_damaged(
-        path: &Path,
-        address: &str,
-        seed: u64,
-    ) -> Result<(Self, bool), DirectoryError> {
-        let lock = take_lock(path, address)?;
-        create_synced_dirs(path)?;
-        let (identity, has_seed) = match read_identity(path)? {
-            Some(Ok(identity)) => (identity, true),
-            Some(Err(error @ HeaderError::Version(_))) => {
-                return Err(DirectoryError::Identity { path: path.into(), error });
-            }
-            Some(Err(_)) | None => {
-                // If no header is readable, the ID is never compared with anything.
-                let node = headers::owner(&RealDisk, path).unwrap_or(NodeId(0));
-                (Identity { node, seed }, false)
-            }
-        };
-        Ok((Self { path: path.to_owned(), identity, _lock: lock }, has_seed))
     }
 
     /// The directory's path.

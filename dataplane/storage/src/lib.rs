@@ -24,6 +24,7 @@ pub mod journal;
 pub mod loading;
 pub mod log_thread;
 pub mod port;
+pub mod read_only;
 pub mod real_disk;
 pub mod rebuild;
 pub mod recover;

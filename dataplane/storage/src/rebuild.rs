@@ -1,4 +1,4 @@
-//! Recovery without an event loop, and salvage of a damaged data directory.
+//! Recovery without an event loop, and the first snapshot of a new data directory.
 //!
 //! Stores are loaded on temporary threads. A running node uses the same components, but loads
 //! within the event loops of its shards.
@@ -130,40 +130,6 @@ pub fn open_journal<D: Disk>(
     }
 
     Ok(Journal::new(segments, recovered.end.position))
-}
-
-/// Result of salvaging a damaged data directory into a new one.
-#[derive(Debug)]
-pub struct Saved {
-    /// Number of keys written to the new directory.
-    pub keys: u64,
-    /// One line of text for each corrupt range that was skipped.
-    pub damage: Vec<String>,
-}
-
-/// Copies all readable keys of a damaged directory into a new one, leaving the old one unchanged.
-/// `has_seed` says whether the old directory's hash seed is known.
-///
-/// # Errors
-/// Fails if recovery fails despite skipping damage, or the new snapshot cannot be written.
-pub fn salvage(
-    (from, has_seed): (&DataDirectory, bool),
-    to: &DataDirectory,
-    databases: u8,
-    now: Now,
-    progress: &mut dyn FnMut(Progress),
-) -> Result<Saved, RecoverError> {
-    let bulk = Bulk::plain(RealDisk);
-    let setup = StoreSetup { partition: Partition::SINGLE, databases, now };
-    let (identity, skip) = (from.identity(), OnDamage::Skip { has_seed });
-    let write = |_, store: Store| write_snapshot(&bulk, to, &store, now.unix_ms());
-    let (recovered, written) = rebuild(&bulk, from.path(), identity, skip, setup, progress, write)?;
-    let mut keys = 0;
-    for written in written {
-        let path = to.path().join(SNAPSHOTS);
-        keys += written.map_err(|error| RecoverError::Io { path, error })?;
-    }
-    Ok(Saved { keys, damage: recovered.damage })
 }
 
 /// Writes a quiescent store as the first snapshot of a new directory.

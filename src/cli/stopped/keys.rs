@@ -2,12 +2,12 @@
 //! read-only volume.
 
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io;
 use std::path::Path;
 
 use dataplane::storage::bulk::Bulk;
-use dataplane::storage::directory::{DirectoryError, Identity, JOURNAL, SNAPSHOTS, identity_of};
-use dataplane::storage::disk::{Disk, RealDisk};
+use dataplane::storage::directory::{DirectoryError, Identity, JOURNAL, identity_of};
+use dataplane::storage::read_only::{ReadOnlyDisk, owner};
 use dataplane::storage::rebuild::{StoreSetup, rebuild};
 use dataplane::storage::recover::{OnDamage, Progress, RecoverError};
 use indicatif::{ProgressBar, ProgressStyle};
@@ -17,7 +17,7 @@ use shards::partition::Partition;
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
 use store::Store;
-use store::journal::{FileHeader, FileKind, HeaderError, NodeId, Position};
+use store::journal::{HeaderError, NodeId, Position};
 
 use super::{StoppedError, at};
 use crate::node::startup::storage::now;
@@ -84,37 +84,19 @@ pub(super) fn read<T: Send>(
 
 /// Reads the file `node`. `None` if it is damaged or missing.
 fn read_identity(path: &Path, damage: &mut Vec<String>) -> Result<Option<Identity>, KeysError> {
-    let file = path.join("node");
-
     match identity_of(path) {
         Ok(identity) => return Ok(Some(identity)),
-        Err(DirectoryError::Identity { error, .. })
-            if !matches!(error, HeaderError::Version(_)) =>
-        {
-            damage.push(format!("{} {error}", file.display()));
+        Err(newer @ DirectoryError::Identity { error: HeaderError::Version(_), .. }) => {
+            return Err(newer.into());
         }
         // A folder `before-leave-N` has neither that file nor keys.
         Err(DirectoryError::NoIdentity { .. }) if !path.join(JOURNAL).exists() => {}
-        Err(DirectoryError::NoIdentity { .. }) => {
-            damage.push(format!("{} is missing", file.display()));
+        Err(error @ (DirectoryError::Identity { .. } | DirectoryError::NoIdentity { .. })) => {
+            damage.push(error.to_string());
         }
         Err(error) => return Err(error.into()),
     }
     Ok(None)
-}
-
-/// The directory's ID in the newest readable header of a snapshot or segment.
-fn owner(path: &Path) -> Option<NodeId> {
-    let files = [(SNAPSHOTS, FileKind::Snapshot), (JOURNAL, FileKind::Journal)];
-
-    files.into_iter().find_map(|(dir, kind)| {
-        let dir = path.join(dir);
-        ReadOnlyDisk.list(&dir).ok()?.iter().rev().find_map(|name| {
-            let mut header = Vec::new();
-            File::open(dir.join(name)).ok()?.take(4_096).read_to_end(&mut header).ok()?;
-            Some(FileHeader::decode(&header, kind).ok()?.node)
-        })
-    })
 }
 
 /// Keeps nodes from starting in a directory until the result is dropped, without writing to it.
@@ -136,44 +118,5 @@ pub(super) fn lock_shared(path: &Path) -> Result<Option<File>, StoppedError> {
             Err(StoppedError::InUse { path: path.to_owned(), by: by.to_owned() })
         }
         Err(error) => Err(at(&file)(error.into())),
-    }
-}
-
-/// The real disk without any way to change it. A missing folder counts as empty.
-#[derive(Clone, Copy, Debug)]
-struct ReadOnlyDisk;
-
-fn read_only<T>() -> io::Result<T> {
-    Err(io::ErrorKind::ReadOnlyFilesystem.into())
-}
-
-impl Disk for ReadOnlyDisk {
-    type File = File;
-
-    fn create(&self, _: &Path) -> io::Result<File> {
-        read_only()
-    }
-
-    fn open(&self, path: &Path) -> io::Result<File> {
-        File::open(path)
-    }
-
-    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        match RealDisk.list(dir) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-            listed => listed,
-        }
-    }
-
-    fn rename(&self, _: &Path, _: &Path) -> io::Result<()> {
-        read_only()
-    }
-
-    fn remove(&self, _: &Path) -> io::Result<()> {
-        read_only()
-    }
-
-    fn sync_dir(&self, _: &Path) -> io::Result<()> {
-        read_only()
     }
 }

@@ -93,16 +93,9 @@ pub(crate) fn described(directory: &Path, error: &DirectoryError) -> String {
     match error {
         DirectoryError::Io { path, error } => explained(directory, path, error),
         DirectoryError::Identity { error: HeaderError::Version(_), .. } => error.to_string(),
-        DirectoryError::Identity { error, .. } => with_remedy(
-            directory,
-            Part::Keys,
-            format!("{} {error}", directory.join("node").display()),
-        ),
-        DirectoryError::NoIdentity { .. } => with_remedy(
-            directory,
-            Part::Keys,
-            format!("{} is missing", directory.join("node").display()),
-        ),
+        DirectoryError::Identity { .. } | DirectoryError::NoIdentity { .. } => {
+            with_remedy(directory, Part::Keys, error)
+        }
         other => other.to_string(),
     }
 }

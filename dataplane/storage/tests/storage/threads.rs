@@ -13,7 +13,8 @@ use storage::directory::{DataDirectory, Identity};
 use storage::disk::{Disk, RealDisk};
 use storage::log_thread::{JournalHandle, start};
 use storage::port::{JournalPort, JournalState, Wake};
-use storage::rebuild::{open_journal, rebuild, salvage};
+use storage::read_only::ReadOnlyDisk;
+use storage::rebuild::{open_journal, rebuild, write_snapshot};
 use storage::recover::{OnDamage, Recovered};
 use storage::ring::Ring;
 use storage::segments::{FIRST_SEGMENT_BYTES, LogEnd};
@@ -142,11 +143,19 @@ fn salvage_recovers_the_intact_keys() {
     std::fs::write(&segment, bytes).expect("damage it");
 
     let to = open(&new);
-    let saved = salvage((&directory, true), &to, 16, NOW, &mut |_| ()).expect("something is left");
-    assert!((280..300).contains(&saved.keys), "{} of 300 keys", saved.keys);
-    assert!(saved.damage[0].contains("damaged at byte 20480"), "{:?}", saved.damage);
+    let source = Bulk::plain(ReadOnlyDisk);
+    let skip = OnDamage::Skip { has_seed: true };
+    let write = |_, store: Store| {
+        write_snapshot(&Bulk::plain(RealDisk), &to, &store, NOW.unix_ms()).expect("write")
+    };
+    let (found, saved) =
+        rebuild(&source, &path, directory.identity(), skip, setup(1), &mut |_| (), write)
+            .expect("something is left");
+
+    assert!((280..300).contains(&saved[0]), "{saved:?} of 300 keys");
+    assert!(found.damage[0].contains("damaged at byte 20480"), "{:?}", found.damage);
     let (_, keys) = load(&plain, &new, to.identity(), 2);
-    assert_eq!(keys.len() as u64, saved.keys);
+    assert_eq!(keys.len() as u64, saved[0]);
     std::fs::remove_dir_all(&path).expect("remove it");
     std::fs::remove_dir_all(&new).expect("remove it");
 }
