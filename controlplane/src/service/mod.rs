@@ -27,6 +27,7 @@ mod replication;
 mod restore;
 mod small_replicas;
 mod stats;
+mod successor;
 mod switchover_preview;
 mod tap;
 mod upgrade;
@@ -57,9 +58,7 @@ use crate::placement;
 pub use acme::{AcmeNames, ServeState};
 pub use backup::{Backup, QuotaRequest};
 pub use browse::Search;
-pub use config_store::{
-    Home, Keep, LeaveOutcome, describe_kept_identity, last_served, leave_cluster,
-};
+pub use config_store::{Home, last_served};
 use data_effects::OnEffect;
 pub(crate) use health::GroupHealth;
 pub use loaded::{DocumentSource, LoadedDocuments};
@@ -151,6 +150,7 @@ pub struct ControlPlane {
     awaits_voters: AtomicBool,
     /// Whether an upgrade has given the data directory to a new process.
     is_released: AtomicBool,
+    replaced: successor::Replaced,
     peer: PeerOptions,
     jobs: Arc<JobService>,
     tasks: health::Tasks,
@@ -199,6 +199,7 @@ impl ControlPlane {
             is_joining: is_joining.into(),
             awaits_voters: is_joining.into(),
             is_released: false.into(),
+            replaced: successor::Replaced::default(),
             peer,
             tasks: health::Tasks { jobs: jobs.clone(), journal: Arc::new(|| None) },
             jobs,

@@ -164,6 +164,18 @@ impl JobsMachine {
         self.committed().epoch
     }
 
+    /// Applies an entry of a stopped node's log. If damage has lost the start of an epoch, the changes
+    /// of that epoch still apply.
+    pub(super) fn apply_despite_gaps(&self, command: &[u8]) {
+        let Some(command) = Command::decode(command) else { return };
+        let mut committed = self.committed();
+
+        if let Command::Change { epoch, .. } = command {
+            committed.epoch = committed.epoch.max(epoch);
+        }
+        committed.run(command);
+    }
+
     /// This node's copy of the committed state.
     pub(crate) fn state(&self) -> Arc<State> {
         self.committed().state.clone()
@@ -417,8 +429,12 @@ pub(crate) fn adopt(
     node: NodeId,
     state: &State,
 ) -> Result<bool, LogError> {
-    // Nodes below feature level 7 may join the new cluster, and could not read the command.
-    let is_portable = |change: &Change| !matches!(change, Change::Task(TaskChange::Restored(_)));
+    // Nodes below feature level 7 may join the new cluster, and could not read a restore's progress.
+    // But a restore that bootstraps the cluster for its identity still holds its tasks with that.
+    let is_portable = |change: &Change| match change {
+        Change::Task(TaskChange::Restored(progress)) => !progress.held.is_empty(),
+        _ => true,
+    };
 
     let changes = state.snapshot().filter(is_portable).map(|change| match change {
         Change::Run(id, mut run) => {
