@@ -4,6 +4,7 @@
 mod tests;
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -136,7 +137,7 @@ impl Issuer {
         };
 
         let received = unix_now();
-        let not_after = expiry(&chain).filter(|not_after| *not_after > received);
+        let not_after = validity(&chain).map(|it| it.end).filter(|not_after| *not_after > received);
         let not_after = not_after.ok_or_else(|| {
             OrderError::Rejected(
                 "the certificate is malformed, or has expired by this node's clock".into(),
@@ -401,8 +402,12 @@ fn is_problem(error: &Error, name: &str) -> bool {
         == Some(name)
 }
 
-/// The end of the validity of a chain's first certificate, in Unix seconds.
-fn expiry(chain: &str) -> Option<u64> {
+/// The validity of a chain's first certificate, in Unix seconds.
+pub(super) fn validity(chain: &str) -> Option<Range<u64>> {
     let (_, pem) = x509_parser::pem::parse_x509_pem(chain.as_bytes()).ok()?;
-    u64::try_from(pem.parse_x509().ok()?.validity().not_after.timestamp()).ok()
+    let certificate = pem.parse_x509().ok()?;
+    let validity = certificate.validity();
+
+    let start = u64::try_from(validity.not_before.timestamp()).unwrap_or(0);
+    Some(start..u64::try_from(validity.not_after.timestamp()).ok()?)
 }

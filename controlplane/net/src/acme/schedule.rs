@@ -1,6 +1,7 @@
 //! Decides when to order a host name's certificate: renewals, and the back-off after failures.
 //! Times are Unix seconds.
 
+use super::order::validity;
 use super::{AcmeState, Certificate, Failure, OrderError};
 
 const MINUTE: u64 = 60;
@@ -20,10 +21,19 @@ const MAX_ERROR_DELAY: u64 = 15 * MINUTE;
 /// window.
 pub(super) const MAX_RETRY_AFTER: u64 = 7 * 24 * HOUR;
 
+/// How far the clock of an earlier leader may have been ahead without being wrong.
+pub(super) const MAX_SKEW: u64 = MINUTE;
+
 /// When a certificate is renewed: at the time that the CA has `suggested`, if that leaves time for
 /// retries, or else after two thirds of its lifetime.
-pub fn renewal_time(certificate: &Certificate, suggested: Option<u64>) -> u64 {
-    let lifetime = certificate.not_after.saturating_sub(certificate.received);
+pub fn renewal_time(certificate: &Certificate, suggested: Option<u64>, now: u64) -> u64 {
+    // A clock that was ahead would make the lifetime look shorter, and the renewal late.
+    let start = match certificate.received {
+        received if received > now => validity(&certificate.chain).map_or(now, |it| it.start),
+        received => received,
+    };
+
+    let lifetime = certificate.not_after.saturating_sub(start);
     match suggested {
         Some(suggested) => suggested.min(certificate.not_after - lifetime / 10),
         None => certificate.not_after - lifetime / 3,
@@ -40,6 +50,12 @@ impl Failure {
     /// process's start time: a failure from before it may be retried sooner.
     pub fn next_attempt(&self, started: u64) -> u64 {
         if self.failed_at < started { self.retry_after_restart } else { self.retry_at }
+    }
+
+    /// Whether the next order must still wait. A failure in the future comes from a clock that was
+    /// ahead, so its wait says nothing.
+    pub fn is_waiting(&self, started: u64, now: u64) -> bool {
+        self.failed_at <= now + MAX_SKEW && now < self.next_attempt(started)
     }
 
     /// Returns the failure record after one more failed order.
@@ -70,8 +86,23 @@ mod tests {
     #[test]
     fn renewal_follows_the_suggestion_within_the_lifetime() {
         let times =
-            [None, Some(5), Some(2_000)].map(|it| renewal_time(&certificate(100, 1_000), it));
+            [None, Some(5), Some(2_000)].map(|it| renewal_time(&certificate(100, 1_000), it, 100));
         assert_eq!(times, [700, 5, 910]);
+    }
+
+    #[test]
+    fn a_clock_that_was_ahead_delays_neither_an_order_nor_a_renewal() {
+        let error = OrderError::Unavailable { reason: String::new(), retry_after: Some(HOUR) };
+        let failure = Failure::default().record(&error, 100 * HOUR);
+        assert!(failure.is_waiting(0, 100 * HOUR - MAX_SKEW));
+        assert!(!failure.is_waiting(0, 99 * HOUR));
+
+        let mut parameters = rcgen::CertificateParams::default();
+        parameters.not_before = rcgen::date_time_ymd(1970, 1, 1);
+        let key = rcgen::KeyPair::generate().unwrap();
+        let chain = parameters.self_signed(&key).unwrap().pem();
+        let late = Certificate { chain, ..Certificate::clone(&certificate(890, 900)) };
+        assert_eq!(renewal_time(&late, None, 500), 600);
     }
 
     /// Checks that retries of rejected orders stay within Let's Encrypt's rate limit for a day,

@@ -11,6 +11,8 @@ use atomic_file::stored_file::{self, FileError};
 use aws_lc_rs::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
+use super::schedule::MAX_SKEW;
+
 /// The name of the state's file in the data directory.
 const FILE: &str = "acme";
 
@@ -189,8 +191,11 @@ impl AcmeState {
             credentials: credentials.clone(),
         });
         let certificates = self.certificates.iter().filter(|(name, own)| {
-            own.not_after >= now
-                && cluster.certificates.get(*name).is_none_or(|it| it.received < own.received)
+            // A time in the future comes from a wrong clock, and must not win over a renewal.
+            let is_newer = |other: &Arc<Certificate>| {
+                other.received < own.received && own.received <= now + MAX_SKEW
+            };
+            own.not_after >= now && cluster.certificates.get(*name).is_none_or(is_newer)
         });
         let certificates =
             certificates.map(|(name, own)| AcmeChange::Issued(name.clone(), own.clone()));

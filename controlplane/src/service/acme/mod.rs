@@ -77,7 +77,7 @@ impl ControlPlane {
             store: Store::new(self.clone(), directory, stored, serve),
             issuer: Issuer::new(settings, start_runtime("acme-io")?),
             names,
-            started: unix_now(),
+            started: Instant::now(),
             advice: Mutex::default(),
         });
         thread::Builder::new().name("acme".into()).spawn(move || manager.run()).map(drop)
@@ -88,8 +88,8 @@ struct Manager {
     store: Store,
     issuer: Issuer,
     names: AcmeNames,
-    /// The time at which the manager started, in Unix seconds.
-    started: u64,
+    /// When the manager started.
+    started: Instant,
     advice: Mutex<HashMap<String, RenewalInfo>>,
 }
 
@@ -100,6 +100,13 @@ struct RenewalInfo {
     received: u64,
     renew_at: Option<u64>,
     next_check: u64,
+}
+
+impl RenewalInfo {
+    /// Whether the next check is not due. A clock that was ahead must not delay it.
+    fn is_current(self, now: u64) -> bool {
+        now < self.next_check && self.next_check <= now + MAX_RENEWAL_INFO_INTERVAL
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -173,7 +180,8 @@ impl Manager {
     fn due(&self, name: &str) -> Option<Task> {
         let (state, now, directory) =
             (self.store.state(), unix_now(), &self.issuer.settings.directory);
-        if failure(&state, name, directory).is_some_and(|it| now < it.next_attempt(self.started)) {
+        let started = raft::now_ms().saturating_sub(self.started.elapsed().as_millis() as u64);
+        if failure(&state, name, directory).is_some_and(|it| it.is_waiting(started / 1_000, now)) {
             return None;
         }
         let Some(certificate) =
@@ -182,10 +190,10 @@ impl Manager {
             return Some(Task::Order);
         };
         match self.advice(name, certificate.received) {
-            advice if now >= renewal_time(certificate, advice.and_then(|it| it.renew_at)) => {
+            advice if now >= renewal_time(certificate, advice.and_then(|it| it.renew_at), now) => {
                 Some(Task::Order)
             }
-            Some(advice) if now < advice.next_check => None,
+            Some(advice) if advice.is_current(now) => None,
             _ => Some(Task::CheckRenewalWindow),
         }
     }
