@@ -24,7 +24,7 @@ pub const SPIFFE: &str = "spiffe://corelane/node/";
 /// day-long outage of the control plane.
 pub const VALID: Duration = Duration::hours(72);
 /// Tolerated clock skew, which covers a clock set to another time zone's time.
-const SKEW: Duration = Duration::hours(26);
+pub const SKEW: Duration = Duration::hours(26);
 /// Lifetime of the CA certificate.
 const AUTHORITY_VALID: Duration = Duration::days(3_650);
 

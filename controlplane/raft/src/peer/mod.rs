@@ -21,7 +21,9 @@ mod serve;
 mod tls;
 mod token;
 
-pub use certificate::{ANY_NODE, Authority, GenerateError, NodeKey, SPIFFE, VALID, is_premature};
+pub use certificate::{
+    ANY_NODE, Authority, GenerateError, NodeKey, SKEW, SPIFFE, VALID, is_premature,
+};
 pub use connect::connect;
 pub use dial::{
     HandshakeFault, Peer, call_before_joining, is_cluster_at, is_removed, rejection_message,

@@ -94,6 +94,7 @@ fn tokens_are_valid_for_one_day_and_one_cluster() {
     assert!(read == token);
     assert_eq!(read.check(&authority, 124 * HOUR), Ok(()));
     assert_eq!(read.check(&authority, 125 * HOUR), Err(TokenError::Expired));
+    assert_eq!(read.check(&authority, 73 * HOUR), Err(TokenError::Premature));
     assert_eq!(read.check(&Authority::create().unwrap(), 100 * HOUR), Err(TokenError::Unknown));
     let mut changed = token.to_string();
     changed.replace_range(0..8, "ffffffff");

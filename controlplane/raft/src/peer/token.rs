@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use aws_lc_rs::hmac;
 
-use super::certificate::Authority;
+use super::certificate::{Authority, SKEW};
 use super::tls::{Fingerprint, fingerprint};
 
 /// Lifetime of a join token.
@@ -30,6 +30,8 @@ pub struct JoinToken {
 pub enum TokenError {
     /// The token has expired.
     Expired,
+    /// The token would be valid for too long, since a clock was far ahead at its creation.
+    Premature,
     /// The token is from another cluster or CA, or was modified.
     Unknown,
 }
@@ -39,6 +41,9 @@ impl fmt::Display for TokenError {
         f.write_str(match self {
             Self::Expired => {
                 "the token is older than a day: `corelane cluster token` makes a new one"
+            }
+            Self::Premature => {
+                "the token was made while a clock was ahead: `corelane cluster token` makes a new one"
             }
             Self::Unknown => {
                 "the token is not of this cluster, or is from before its CA was replaced: `corelane \
@@ -66,6 +71,9 @@ impl JoinToken {
         match () {
             () if differ != 0 => Err(TokenError::Unknown),
             () if hours(now_ms) > self.until => Err(TokenError::Expired),
+            () if self.until - hours(now_ms) > VALID_HOURS + SKEW.whole_hours() as u32 => {
+                Err(TokenError::Premature)
+            }
             () => Ok(()),
         }
     }
