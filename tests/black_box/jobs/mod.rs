@@ -2,6 +2,7 @@
 
 pub(crate) mod cluster;
 mod containers;
+mod drain_timeout;
 mod full_disk;
 mod generated_clients;
 mod light_workers;

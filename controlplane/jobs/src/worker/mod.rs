@@ -36,13 +36,14 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use net::http_pool::Client;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::AbortHandle;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 pub(super) use self::output::{PART as OUTPUT_PART, left_out, note_place, read as read_output};
 pub(super) use self::output_space::OutputSpace;
@@ -62,6 +63,11 @@ pub use net::http_client::Trusted;
 pub use own_listeners::OwnListeners;
 pub use reaper::{REAP, reap};
 pub use shared_fate::SharedFate;
+
+/// Time between SIGTERM and SIGKILL for the commands of a worker that exits.
+const EXIT_GRACE: Duration = Duration::from_millis(900);
+/// The status message of an attempt that the exit of its worker has ended.
+const EXITED: &str = "its node has ended during the run";
 
 /// The settings and resources that all attempts of a worker share.
 pub(super) struct Context {
@@ -209,7 +215,7 @@ impl<T: Transport> Worker<T> {
         self.running.load(Ordering::Relaxed)
     }
 
-    /// Runs the worker until `stop` completes. Then kills the remaining attempts, and reports them.
+    /// Runs the worker until `stop` completes. Then ends the remaining attempts, and reports them.
     pub(super) async fn serve(
         &self,
         Finished(mut finished, mut chunks): Finished,
@@ -237,9 +243,33 @@ impl<T: Transport> Worker<T> {
         while let Ok(result) = finished.try_recv() {
             self.finish(result);
         }
-        self.abort(|_| true, "its node has ended during the run");
+        if outcome.is_ok() {
+            tokio::select! {
+                _ = timeout(EXIT_GRACE, self.terminate_all(&mut finished)) => {}
+                never = lease::enforce(self) => match never {},
+            }
+        }
+        self.abort(|_| true, EXITED);
         self.flush().await;
         outcome
+    }
+
+    /// Stops all attempts, which sends SIGTERM to commands, and waits until they have ended. They
+    /// count as lost whatever their exit status, since they may not have done their work.
+    async fn terminate_all(&self, finished: &mut mpsc::UnboundedReceiver<AttemptResult>) {
+        for attempt in self.attempts.borrow_mut().values_mut() {
+            attempt.stop = None;
+        }
+
+        while self.running() > 0
+            && let Some(mut result) = finished.recv().await
+        {
+            if result.ending == Ending::Cancelled {
+                result.ending = Ending::Unknown;
+                result.detail = EXITED.into();
+            }
+            self.finish(result);
+        }
     }
 
     fn execute(&self, order: Order) {

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 
 use super::{Context, Transport, Worker};
 
-/// A running worker. Dropping it kills its attempts and reports them.
+/// A running worker. Dropping it ends its attempts and reports them.
 pub(crate) struct WorkerThread {
     running: Arc<AtomicUsize>,
     stop: Option<oneshot::Sender<()>>,
