@@ -34,7 +34,8 @@ pub(super) async fn compact_log(raft: Raft, log: LogStore, machine: Machine, nod
         log.set_limit(log_limit(machine.snapshot_bytes(), node));
 
         let outcome = tokio::select! {
-            () = wait(&log) => compact(&raft, &log, &machine).await,
+            () = wait(&log) => compact(&raft, log.last_before(KEPT_BYTES), &machine).await,
+            index = machine.requested_compaction() => compact(&raft, index, &machine).await,
             index = machine.required_snapshot() => store_snapshot(&raft, &machine, index).await,
         };
         if outcome.is_err() {
@@ -47,9 +48,9 @@ pub(super) async fn compact_log(raft: Raft, log: LogStore, machine: Machine, nod
 /// The Raft group has stopped.
 struct GroupEnded;
 
-/// Replaces all but the newest entries by a snapshot.
-async fn compact(raft: &Raft, log: &LogStore, machine: &Machine) -> Result<(), GroupEnded> {
-    let Some(last) = log.last_before(KEPT_BYTES) else { return Ok(()) };
+/// Replaces the entries up to the index `last` by a snapshot.
+async fn compact(raft: &Raft, last: Option<u64>, machine: &Machine) -> Result<(), GroupEnded> {
+    let Some(last) = last else { return Ok(()) };
     store_snapshot(raft, machine, last).await?;
 
     // Uncommitted entries stay. Without a majority, the log does not grow either.

@@ -54,6 +54,7 @@ pub struct Settings {
 /// One Raft group on this node: a replicated log with its state machine.
 pub struct Group {
     raft: Raft,
+    dir: PathBuf,
     /// Tracks the time of the leader's last message.
     last_contact: Arc<LastContact>,
     floor: Arc<Floor>,
@@ -149,6 +150,7 @@ impl Group {
 
             Ok(Self {
                 raft,
+                dir,
                 last_contact,
                 floor,
                 log_health,
@@ -181,6 +183,20 @@ impl Group {
     /// How long the current write of the log has been running; zero without one.
     pub fn log_blocked_for(&self) -> Duration {
         self.log_health.busy_for()
+    }
+
+    /// Begins to replace all applied entries by a snapshot, to free their disk space.
+    pub fn compact(&self) {
+        self.files.1.compaction_requested.notify_one();
+    }
+
+    /// The size of the log and the snapshot on the disk. This blocks.
+    pub fn disk_bytes(&self) -> u64 {
+        let files = std::fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        // A temporary file is about to replace another one.
+        let kept = files.filter(|file| file.path().extension().is_none());
+
+        kept.filter_map(|file| Some(file.metadata().ok()?.len())).sum()
     }
 
     /// Whether this node's log has gone back in time, and has not caught up since.

@@ -29,6 +29,8 @@ const LOG_TARGET: &str = "controlplane::raft::log_file";
 
 /// The size of a segment, unless one write needs more or the disk is nearly full.
 const SEGMENT_BYTES: usize = 8 << 20;
+/// A segment takes at most this fraction of the free space, which a snapshot needs to shorten the log.
+const AVAILABLE_PER_SEGMENT: u64 = 16;
 /// Minimum size of a Raft log segment file. It holds 15 small writes, enough for an election and
 /// the first entries after startup.
 const MIN_SEGMENT_BYTES: usize = 64 << 10;
@@ -467,7 +469,13 @@ fn create_fitting(
     let is_full = |error: &io::Error| {
         matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
     };
-    let (min, mut length) = (MIN_SEGMENT_BYTES.max(needed), SEGMENT_BYTES.max(needed));
+    // Some network file systems report no sizes.
+    let volume = rustix::fs::statvfs(&place.dir).ok().filter(|volume| volume.f_blocks > 0);
+    let available = volume.map_or(u64::MAX, |it| it.f_bavail.saturating_mul(it.f_frsize));
+    let share = (available / AVAILABLE_PER_SEGMENT).min(SEGMENT_BYTES as u64) as usize;
+
+    let min = MIN_SEGMENT_BYTES.max(needed);
+    let mut length = min.max(share.next_multiple_of(BLOCK_BYTES));
     loop {
         match create(place, number, first, length) {
             Err(error) if is_full(&error) && length > min => length = min.max(length / 2),

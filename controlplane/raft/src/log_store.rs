@@ -267,7 +267,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let mut memory = self.memory();
         memory.purged = Some(last);
         memory.purge(last.index + 1);
-        self.record(Kind::Purge, last.index, last.to_bytes(), None);
+        // At once, since writing this record deletes the segments.
+        self.record(Kind::Purge, last.index, last.to_bytes(), Some(Box::new(drop)));
         Ok(())
     }
 }

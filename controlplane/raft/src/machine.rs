@@ -24,8 +24,7 @@ const LONG_COMMAND: usize = 64 << 10;
 /// not delay commits. On a contended core the thread still gets a tenth.
 const SNAPSHOT_NICE: i32 = 10;
 
-/// Serializes a captured state straight to its file, so that a large one is not in memory twice. It
-/// is called again after a failed write.
+/// Serializes a captured state straight to its file, so that a large one is not in memory twice.
 pub type SnapshotWriter = Box<dyn Fn(&mut dyn io::Write) -> io::Result<()> + Send>;
 
 /// The state machine of a Raft group. It must be deterministic: no clock, randomness or file
@@ -68,6 +67,7 @@ pub(super) struct Machine {
     /// Whether openraft may build a snapshot; see [`Self::allow_snapshot`].
     is_snapshot_allowed: Arc<AtomicBool>,
     snapshot_required: Arc<Notify>,
+    pub(super) compaction_requested: Arc<Notify>,
     pub(super) health: StorageHealth,
 }
 
@@ -86,6 +86,7 @@ impl Machine {
             is_closed: Arc::default(),
             is_snapshot_allowed: Arc::default(),
             snapshot_required: Arc::default(),
+            compaction_requested: Arc::default(),
             health: StorageHealth::default(),
         };
         if let Some(snapshot) = snapshot::read(&opened.file)? {
@@ -107,30 +108,47 @@ impl Machine {
         SnapshotHandle { meta, snapshot: SnapshotData::Stored(self.file.clone()) }
     }
 
-    /// Stores a snapshot that is in memory; see [`Self::save_with`].
+    /// Stores a snapshot that is in memory. Blocks until the disk accepts it.
     pub(super) fn save(&self, snapshot: &Snapshot) {
-        self.save_with(&snapshot.meta, |to| to.write_all(&snapshot.snapshot));
+        self.health.retry(&self.file.display().to_string(), || {
+            self.write(&snapshot.meta, |to| to.write_all(&snapshot.snapshot))
+        });
     }
 
-    /// Stores a snapshot unless a newer one is stored. Blocks until the disk accepts it.
-    fn save_with(
+    /// Stores a snapshot of the current state. Blocks until the disk accepts it.
+    fn save_current(&self) -> SnapshotMeta {
+        let mut meta = SnapshotMeta::default();
+
+        // Each attempt captures the state anew, since one that has shrunk may fit.
+        self.health.retry(&self.file.display().to_string(), || {
+            let state = self.state();
+            let write_state = state.machine.snapshot();
+            meta = state.meta.clone();
+            drop(state);
+
+            self.write(&meta, write_state)
+        });
+        meta
+    }
+
+    /// Writes a snapshot, unless a newer one is stored.
+    fn write(
         &self,
         meta: &SnapshotMeta,
-        write_state: impl Fn(&mut dyn io::Write) -> io::Result<()>,
-    ) {
+        write_state: impl FnOnce(&mut dyn io::Write) -> io::Result<()>,
+    ) -> io::Result<()> {
         let write = |to: &mut dyn io::Write| {
             to.write_all(&meta.to_bytes())?;
             write_state(to)
         };
-        self.health.retry(&self.file.display().to_string(), || {
-            let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
-            let saved = self.saved().as_ref().and_then(|meta| meta.last_log_id);
-            if saved <= meta.last_log_id && !self.is_closed.load(Ordering::Acquire) {
-                stored_file::prepare_with(&self.file, FILE, write)?.commit()?;
-                *self.saved() = Some(meta.clone());
-            }
-            Ok(())
-        });
+
+        let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let saved = self.saved().as_ref().and_then(|meta| meta.last_log_id);
+        if saved <= meta.last_log_id && !self.is_closed.load(Ordering::Acquire) {
+            stored_file::prepare_with(&self.file, FILE, write)?.commit()?;
+            *self.saved() = Some(meta.clone());
+        }
+        Ok(())
     }
 
     /// The size of the stored snapshot.
@@ -154,6 +172,12 @@ impl Machine {
     pub(super) async fn required_snapshot(&self) -> u64 {
         self.snapshot_required.notified().await;
         self.state().meta.last_log_id.map_or(0, |last| last.index)
+    }
+
+    /// Waits for a call of [`Group::compact`](crate::Group::compact). Returns the last applied index.
+    pub(super) async fn requested_compaction(&self) -> Option<u64> {
+        self.compaction_requested.notified().await;
+        self.state().meta.last_log_id.map(|last| last.index)
     }
 
     /// Waits for a snapshot that is being written, and prevents further snapshot writes.
@@ -208,16 +232,11 @@ impl RaftSnapshotBuilder<TypeConfig> for Machine {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotHandle> {
-        let (meta, write) = {
-            let state = self.state();
-            (state.meta.clone(), state.machine.snapshot())
-        };
         let machine = self.clone();
         let build = move || {
             // The nice value is per thread and cannot be lowered again, so a pool thread won't do.
             let _ = rustix::process::nice(SNAPSHOT_NICE);
-            machine.save_with(&meta, write);
-            machine.handle(meta)
+            machine.handle(machine.save_current())
         };
         let (sender, built) = tokio::sync::oneshot::channel();
         std::thread::Builder::new()
