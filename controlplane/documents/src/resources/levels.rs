@@ -15,7 +15,7 @@ use super::schema::{Field, NewerValue, items};
 
 /// The feature level of this release. Each release with new features raises it by one. Releases
 /// that predate feature levels count as 0.
-pub const LEVEL: u32 = 7;
+pub const LEVEL: u32 = 8;
 
 /// The level that has added authentication, and limits that depend on the request.
 const IDENTITY_LEVEL: u32 = 4;
