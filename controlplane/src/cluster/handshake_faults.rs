@@ -24,6 +24,11 @@ impl HandshakeFaults {
             None => faults.remove(&node),
         };
     }
+
+    /// The fault of the last call to `node`.
+    pub(super) fn of(&self, node: NodeId) -> Option<HandshakeFault> {
+        lock(&self.0).get(&node).copied()
+    }
 }
 
 impl Cluster {

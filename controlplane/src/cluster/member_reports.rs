@@ -84,6 +84,8 @@ pub(crate) struct OwnState {
     pub(crate) job_log_blocked_for: Arc<dyn Fn() -> Duration + Send + Sync>,
     /// Passes the leadership of the jobs' Raft group on, if this node has it.
     pub(crate) step_down_jobs: Arc<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>,
+    /// How far the other voters' clocks are ahead of this node's, in milliseconds, by the last readings.
+    pub(crate) voter_clock_offsets: Arc<dyn Fn() -> BTreeMap<NodeId, i64> + Send + Sync>,
     pub(crate) data_plane: Option<Arc<dyn super::DataPlane>>,
 }
 
@@ -202,6 +204,12 @@ impl MemberReports {
     pub(super) fn zone_of(&self, node: NodeId) -> Option<String> {
         let report = &self.last_contact.get(&node).filter(|_| self.is_here(node))?.report;
         (report.feature_level >= ZONE_LEVEL).then(|| report.zone.clone())
+    }
+
+    /// How far the clock of a member that is alive is ahead of this node's, in milliseconds.
+    pub(super) fn clock_offset_of(&self, node: NodeId) -> Option<i64> {
+        let contact = self.last_contact.get(&node).filter(|_| self.is_here(node))?;
+        Some(contact.offsets.notable().unwrap_or(0))
     }
 
     /// The number of the last CA rotation step that a member has applied.

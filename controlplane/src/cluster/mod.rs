@@ -12,6 +12,7 @@ mod acme;
 mod address;
 mod budget;
 mod ca_expiry;
+pub(crate) mod clocks;
 mod data_plane;
 mod detector;
 mod discovery;

@@ -78,6 +78,8 @@ pub(super) async fn resign_while_unfit(member: Arc<Member>) {
         } else if member.leads(&status) && member.judge(member.id(), &status) == Some(Unfit::Behind)
         {
             member.step_down().await;
+        } else if member.leads(&status) {
+            member.resign_if_clock_is_wrong(&status).await;
         }
     }
 }

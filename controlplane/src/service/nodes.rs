@@ -183,6 +183,8 @@ impl ControlPlane {
             };
             step_down.boxed()
         };
+        let jobs = self.jobs.clone();
+        let voter_clock_offsets = move || jobs.voter_clock_offsets();
 
         OwnState {
             served: self.served.subscribe(),
@@ -190,6 +192,7 @@ impl ControlPlane {
             failures: Arc::new(move || tasks.failures()),
             job_log_blocked_for: Arc::new(job_log_blocked_for),
             step_down_jobs: Arc::new(step_down_jobs),
+            voter_clock_offsets: Arc::new(voter_clock_offsets),
             data_plane: self.peer.data_plane.clone(),
         }
     }

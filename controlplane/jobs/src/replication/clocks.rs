@@ -15,6 +15,7 @@ use raft::NodeId;
 use raft::peer::Peer;
 
 use super::member::Member;
+use crate::JobService;
 use crate::job_state::lock;
 
 /// The code of the peer call that returns a node's time in milliseconds since 1970. Earlier
@@ -89,6 +90,18 @@ fn compare(mut offsets: Vec<SignedDuration>, jump: SignedDuration, voters: usize
     ahead
         .or(behind)
         .map_or(Comparison::Undecided, |&offset| Comparison::Skewed(ClockSkew { offset }))
+}
+
+impl JobService {
+    /// How far each other voter's clock is ahead of this node's, in milliseconds. The values are
+    /// also known for voters that no longer accept connections.
+    pub fn voter_clock_offsets(&self) -> BTreeMap<NodeId, i64> {
+        let Some(member) = self.shared.member.get() else { return BTreeMap::new() };
+        let now = Timestamp::now();
+
+        let readings = lock(&member.clocks.readings);
+        readings.iter().map(|(node, it)| (*node, -it.offset(now).as_millis() as i64)).collect()
+    }
 }
 
 impl Member {

@@ -5,6 +5,7 @@
 //! thresholds to all reports.
 
 mod budgets;
+mod clocks;
 mod kinds;
 mod node;
 mod precautions;
@@ -47,6 +48,8 @@ struct Observations {
     health: ByNode<NodeHealth>,
     instances: Vec<InstanceStatus>,
     edges: Vec<Edge>,
+    /// The name of this node, in a cluster.
+    own_name: Option<String>,
     /// The name of this node and the reason, if other nodes reject the dates of its certificate.
     rejected_node: Option<(String, &'static str)>,
     /// The nodes, by name, whose TLS handshake with this one fails.
@@ -88,6 +91,7 @@ impl ControlPlane {
         };
         let rejected = |cluster: &Cluster| Some((cluster.own_name(), cluster.certificate_fault()?));
         let seen = Observations {
+            own_name: self.cluster.get().map(Cluster::own_name),
             rejected_node: self.cluster.get().and_then(rejected),
             handshake_faults: self.cluster.get().map(Cluster::handshake_faults).unwrap_or_default(),
             is_cache_split: self.cluster.get().is_some_and(Cluster::is_cache_split),
@@ -144,6 +148,7 @@ impl Observations {
             }
         }
         self.blame_expired_certificate(&mut problems);
+        self.blame_clocks(&mut problems);
         let mut counts = BTreeMap::<String, usize>::new();
         problems.retain(|problem| {
             let count = counts.entry(problem.kind.clone()).or_default();
@@ -236,10 +241,6 @@ impl Observations {
                 kinds::CONFIG_REJECTED,
                 format!("has rejected revision {revision}: {reason}"),
             ));
-        }
-        if let Some(offset) = node.clock_offset_ms {
-            let seconds = offset.unsigned_abs() as f64 / 1e3;
-            found.push((kinds::CLOCK_SKEW, format!("its clock is off by {seconds:.1} s")));
         }
         if node.cache_pending {
             found.push((kinds::REPLICATION, "takes no part in the cache's replication yet".into()));

@@ -124,10 +124,22 @@ fn shared_problems_are_listed_once_and_critical_ones_first() {
     ];
     let expected = [
         "node_down Node 3 [3]",
-        "clock_skew Node 1 [1]",
         "certificate_expiring Certificate a [1,2]",
+        "clock_skew Node 1 [1]",
     ];
     assert_eq!(problems(&nodes), expected);
+}
+
+#[test]
+fn the_clock_that_differs_from_the_majority_is_named() {
+    let skewed = |second: i64, third: i64| {
+        let voter = |offset: i64| (json!({"role": "voter", "clockOffsetMs": offset}), json!({}));
+        problems(&[(json!({"role": "leader"}), json!({})), voter(second), voter(third)])
+    };
+
+    assert_eq!(skewed(600_000, 600_020), ["clock_skew Node 1 [1]"]);
+    assert_eq!(skewed(0, 600_000), ["clock_skew Node 3 [3]"]);
+    assert_eq!(skewed(-9_000, 9_000), ["clock_skew Node 2 [2]", "clock_skew Node 3 [3]"]);
 }
 
 #[test]
