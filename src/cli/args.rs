@@ -322,6 +322,16 @@ pub(crate) enum JobCommand {
         #[command(flatten)]
         server: Server,
     },
+    /// Continue the schedules that wait because the clock was ahead, and print which runs may repeat.
+    #[command(group = clap::ArgGroup::new("scope").arg("namespace").requires("job"))]
+    Release {
+        /// Only the schedule of this job. Default: those of all namespaces.
+        job: Option<String>,
+        #[command(flatten)]
+        namespace: Namespace,
+        #[command(flatten)]
+        server: Server,
+    },
     /// List the nodes that run jobs, with their free capacity.
     Workers(Show),
     /// List the pools, with their running and waiting runs.

@@ -22,7 +22,7 @@ T = TypeVar("T")
 Document = dict[str, object]
 
 HANDLER_PORT = 9000
-# The job whose tasks always fail, so that failed tasks pile up until their retention ends.
+# The job whose tasks always fail, so that failed tasks pile up. The steps of the clock do not age them.
 BOUNCING_JOB = "bounce"
 
 

@@ -14,7 +14,7 @@ from deployment import retry
 from machines import HEAP_REPORTS
 from processes import Process
 
-# Failed tasks are kept longest, for seven days.
+# The days in which the levels may still settle.
 RETENTION_DAYS = 8
 # A level rises if its minimum grows from each of these periods to the next. The minimum ignores peaks
 # and logs that are truncated now and then. Four periods ignore the steps of a new role.

@@ -8,8 +8,8 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::scheduler::{
-    JobStatus, MAX_LISTED_TASKS, PoolStatus, RequestError, Rerun, RunStatus, Scheduler,
-    WorkerStatus,
+    JobStatus, MAX_LISTED_TASKS, PoolStatus, ReleasedSchedule, RequestError, Rerun, RunStatus,
+    Scheduler, WorkerStatus,
 };
 use super::state::{RunId, WorkerId};
 use super::{JobError, NewTask, Submission};
@@ -174,12 +174,17 @@ pub enum JobRequest {
     Dismiss(u64),
     /// Accepts all failures of a job's backfills, also in the jobs that depend on it.
     DismissAll(String),
+    /// Continues the schedules that wait because the clock was ahead: that of one job, or with `null`
+    /// up to 10,000. Runs that started under that clock may repeat.
+    Release(Option<String>),
 }
 
 impl JobRequest {
     /// The minimum feature level at which nodes support this request and its log records.
     pub fn feature_level(&self) -> u32 {
         match self {
+            // An older node that takes over would keep the due times that it has precomputed.
+            Self::Release(_) => 8,
             Self::Forget(_) | Self::Dismiss(_) | Self::DismissAll(_) => 6,
             Self::Enqueue { tasks, .. }
                 if tasks.iter().any(|task| task.priority.is_some() || !task.headers.is_empty()) =>
@@ -231,6 +236,8 @@ impl fmt::Display for JobRequest {
             Self::Forget(job) => write!(f, "forget {job}"),
             Self::Dismiss(run) => write!(f, "dismiss {run}"),
             Self::DismissAll(job) => write!(f, "dismiss {job}"),
+            Self::Release(Some(job)) => write!(f, "release {job}"),
+            Self::Release(None) => f.write_str("release"),
             Self::Drain(node) => write!(f, "drain {node}"),
             Self::Cordon(node) => write!(f, "cordon {node}"),
             Self::Undrain(node) => write!(f, "undrain {node}"),
@@ -249,18 +256,24 @@ pub struct JobResponse {
     /// For `enqueue`: the runs that existed before the request, since the job knew their `id`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub duplicates: Vec<u64>,
+    /// For `release`: the schedules that it has released.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub released: Vec<ReleasedSchedule>,
     /// Why the request will not have the intended effect, and what to change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
 }
 
-/// The scheduler's response to `enqueue`.
+/// The scheduler's response to `enqueue` and `release`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Submitted {
     /// The number of each task.
     pub runs: Vec<RunId>,
     /// The runs that existed before the request.
     pub duplicates: Vec<RunId>,
+    /// The schedules that the request has released.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub released: Vec<ReleasedSchedule>,
 }
 
 /// Applies a request like [`act`] or [`act_once`], and tells the earlier runs from the new ones.
@@ -274,13 +287,19 @@ pub(super) fn submit(
         Some(earlier) => earlier.first_new.unwrap_or(RunId(0)),
         None => scheduler.state().next_run(),
     };
+    let released = match &request {
+        JobRequest::Release(job) => {
+            scheduler.plan_release(job.as_deref(), now).map_err(RequestError::from)?
+        }
+        _ => Vec::new(),
+    };
     let runs = match key {
         Some(key) => act_once(scheduler, key, request, now)?,
         None => act(scheduler, request, now)?,
     };
 
     let duplicates = runs.iter().copied().filter(|run| *run < first_new).collect();
-    Ok(Submitted { runs, duplicates })
+    Ok(Submitted { runs, duplicates, released })
 }
 
 /// The error body of a rejected job request.
@@ -375,6 +394,10 @@ pub(super) fn act(
         JobRequest::Forget(job) => scheduler.forget_job(&job).map(|()| Vec::new()),
         JobRequest::Dismiss(run) => scheduler.dismiss(RunId(run)),
         JobRequest::DismissAll(job) => scheduler.dismiss_all(&job),
+        JobRequest::Release(job) => {
+            scheduler.release_schedules(job.as_deref(), now)?;
+            Ok(Vec::new())
+        }
         JobRequest::Drain(node) => without_runs(scheduler.drain(WorkerId(node), true)),
         JobRequest::Cordon(node) => without_runs(scheduler.cordon(WorkerId(node))),
         JobRequest::Undrain(node) => without_runs(scheduler.drain(WorkerId(node), false)),

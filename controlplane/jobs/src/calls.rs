@@ -74,6 +74,12 @@ impl SchedulerCall {
         }
     }
 
+    /// Whether the call deletes all waiting or all failed tasks of a job.
+    pub(super) fn deletes_tasks(&self) -> bool {
+        use JobRequest::{CancelAll, Forget, PurgeTasks};
+        matches!(self.request(), Some(CancelAll(_) | PurgeTasks(_) | Forget(_)))
+    }
+
     /// Whether the call may be sent again if its outcome is unknown.
     pub(super) fn is_idempotent(&self) -> bool {
         match self {

@@ -84,9 +84,12 @@ impl<L: Log + 'static> Committer<L> {
         if !self.is_busy() {
             let mut writer = lock(&self.writer);
             writer.commit()?;
-            let Writer { log, committed, .. } = &mut *writer;
+            let Writer { log, committed, shared, .. } = &mut *writer;
             log.share(state, &std::mem::take(committed));
-            if let Err(error) = log.shorten(state) {
+
+            let shortened =
+                if shared.disk.take_compaction() { log.compact(state) } else { log.shorten(state) };
+            if let Err(error) = shortened {
                 tracing::warn!(target: LOG_TARGET, "the log of jobs stays long: {error}");
             }
             self.last_caught_up = Instant::now();

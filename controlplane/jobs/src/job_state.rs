@@ -19,6 +19,7 @@ use tokio::sync::{OnceCell, Semaphore, oneshot};
 use tokio::time::{Instant, sleep};
 
 use super::calls::{Caller, JobError, Reply, SchedulerCall};
+use super::disk_budget::DiskBudget;
 use super::idle_peers::IdlePeers;
 use super::light::Relay;
 use super::outbox::Outboxes;
@@ -80,6 +81,7 @@ pub(super) struct JobState {
     pub(super) outboxes: Outboxes,
     /// The disk space of the output of this node's worker.
     pub(super) output_space: Arc<OutputSpace>,
+    pub(super) disk: DiskBudget,
     /// The commands of this node's worker, if it shares their fate.
     pub(super) commands: Arc<crate::worker::CommandWatch>,
     /// Whether this node's worker offers the slots in `options`.
@@ -129,6 +131,7 @@ impl JobState {
 
         Self {
             output_space: OutputSpace::new(output_dir, options.protected_paths.clone()),
+            disk: DiskBudget::default(),
             commands: Arc::new(commands.unwrap_or_default()),
             has_slots: AtomicBool::new(true),
             options,
@@ -333,9 +336,21 @@ impl JobState {
         }
     }
 
+    /// Gives a scheduler that waits for its disk the time to try again.
+    async fn wait_for_recovery(&self) {
+        let end = Instant::now() + TIMEOUT;
+        while lock(&self.failure).is_some() && Instant::now() < end {
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
     /// Calls the scheduler, wherever it runs. Waits for an election if necessary.
     pub(super) async fn ask(self: &Arc<Self>, call: SchedulerCall) -> Reply {
         self.wait_until_started().await?;
+        if call.deletes_tasks() && self.make_room() {
+            self.wait_for_recovery().await;
+        }
+
         let mut end = Instant::now() + TIMEOUT;
         let latest_end = end + LONG;
         while Instant::now() < end {

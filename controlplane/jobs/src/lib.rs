@@ -14,6 +14,7 @@ mod backup;
 mod browse;
 mod calls;
 mod committer;
+mod disk_budget;
 mod finished_spans;
 mod idle_peers;
 mod import;
@@ -41,6 +42,7 @@ mod service;
 mod sessions;
 mod shares;
 mod state;
+mod step_detector;
 mod submissions;
 mod tasks;
 mod transport;
@@ -82,10 +84,10 @@ pub use run_result::RunResult;
 pub use schedule_history::ScheduleHistory;
 pub use scheduler::{
     BackfillPlan, BackfillRange, Counts, Effect, EndedRun, JobCursor, JobSearch, JobStatus,
-    Lateness, Launch, Offer, ParameterError, PipelineStatus, PoolStatus, QueueMetrics,
-    RequestError, Rerun, RestoredTasks, RunFilter, RunStatus, Scheduler, StepContext, TaskCounts,
-    TaskMetrics, TaskRestoreError, TaskRestoreStep, UnknownJob, UnknownWorker, WorkerHello,
-    WorkerStatus, WorkspaceUse,
+    Lateness, Launch, MAX_RELEASED, Offer, ParameterError, PipelineStatus, PoolStatus,
+    QueueMetrics, ReleasedSchedule, RequestError, Rerun, RestoredTasks, RunFilter, RunStatus,
+    Scheduler, StepContext, TaskCounts, TaskMetrics, TaskRestoreError, TaskRestoreStep, UnknownJob,
+    UnknownWorker, WorkerHello, WorkerStatus, WorkspaceUse,
 };
 pub use secrets::SecretValues;
 pub use service::{JobService, Membership, ServiceOptions};
@@ -101,7 +103,7 @@ pub use tasks::{
     TaskChange, TaskError, TaskInput, Tasks, check_tasks,
 };
 pub use unknown_fields::{UnknownField, check_fields};
-pub use usage::{JobRefusals, JobUsage};
+pub use usage::{DiskUsage, JobRefusals, JobUsage};
 pub use worker::{
     LAUNCH, OwnListeners, Preparation, REAP, SharedFate, Trusted, become_command,
     find_container_engine, memory_group, memory_limit, reap, refused_user,

@@ -135,6 +135,9 @@ pub(super) struct Heartbeat {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) epoch: Option<u64>,
     pub(super) offer: Offer,
+    /// From a node: the disk space up to which all tasks may grow on it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) disk_limit: Option<u64>,
     /// The worker is shutting down or its disk is stalled, and it wants no further assignments.
     #[serde(rename = "isEnding")]
     pub(super) is_draining: bool,

@@ -74,6 +74,10 @@ pub struct JobHealth {
     pub task_limits: BTreeMap<String, String>,
     /// The jobs that keep their state although the configuration lacks them.
     pub absent: BTreeMap<String, String>,
+    /// The jobs whose schedule waits, because the clock was ahead.
+    pub held_schedules: BTreeMap<String, String>,
+    /// The jobs with a task whose delay counts from a time at which the clock was ahead.
+    pub held_tasks: BTreeMap<String, String>,
     /// The number of workers that have fallen silent together, and keep their runs for now.
     pub silent_workers: usize,
     /// Whether the node has not loaded its jobs yet, so that both lists may be incomplete. It loads
@@ -156,7 +160,7 @@ impl JobResults {
                     detail: &run.detail,
                     stays_open: run.task.is_some() || state.belongs_to_backfill(id, run),
                 };
-                self.record(&run.job, &end, at);
+                self.record(&run.job, &end, at.min(scheduler.clock()));
             }
         }
         let has_failed =
@@ -201,10 +205,12 @@ impl JobResults {
     /// Counts an ended run for the per-job metrics.
     pub(super) fn record(&mut self, job: &JobName, end: &RunEnd<'_>, at: Timestamp) {
         let RunEnd { run, batch, ending, detail, stays_open } = *end;
+        let is_restored = self.is_restored;
         let Some(result) = self.entry(job, ending.is_failure()) else { return };
         result.failures += u64::from(ending.is_failure());
         if ending == Ending::Succeeded {
-            result.last_success = result.last_success.max(Some(at));
+            // A new success is the latest one, even if the clock was set back.
+            result.last_success = result.last_success.filter(|_| !is_restored).max(Some(at));
         }
         // Overlapping runs can end in any order, and the latest start decides.
         if result.latest_batch > Some(batch) {

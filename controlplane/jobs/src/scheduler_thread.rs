@@ -12,6 +12,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use super::api::JobRequest;
 use super::calls::{AttemptList, Caller, JobError, Reply, SchedulerCall};
 use super::committer::{Committer, PendingReply, Round};
+use super::disk_budget::DiskLimits;
 use super::job_state::{JobMetrics, JobState, lock};
 use super::notifications::Notifier;
 use super::protocol::{Channel, Heartbeat, ProtocolError};
@@ -23,6 +24,7 @@ use super::scheduler::listing::Listing;
 use super::scheduler::{RequestError, Scheduler, TaskMetrics};
 use super::sessions::Sessions;
 use super::state::{RunId, WorkerId};
+use super::step_detector::StepDetector;
 use super::tasks::NewTask;
 
 /// The `tracing` target of this module. It must stay stable, because users' log filters and JSON
@@ -89,6 +91,8 @@ pub(super) struct SchedulerThread<L> {
     sessions: Sessions,
     notifier: Notifier,
     began: Instant,
+    steps: StepDetector,
+    disk_limits: DiskLimits,
     replies: Vec<PendingReply>,
     /// API calls that a newly elected scheduler defers until the workers have sent their first
     /// heartbeats.
@@ -109,12 +113,14 @@ impl<L: Log + 'static> SchedulerThread<L> {
         let sessions = Sessions::new(&mut scheduler, shared.clone(), epoch);
         lock(&shared.results).restore(&scheduler);
         Self {
+            steps: StepDetector::new(scheduler.clock()),
             scheduler,
             committer: Committer::new(log, shared.clone()),
             notifier: Notifier::new(shared.clone()),
             shared,
             sessions,
             began: Instant::now(),
+            disk_limits: DiskLimits::default(),
             replies: Vec::new(),
             early: Vec::new(),
             has_deferred_tasks: false,
@@ -211,12 +217,17 @@ impl<L: Log + 'static> SchedulerThread<L> {
     }
 
     /// The current time, or `None` if this node's clock is far from those of the other voters.
-    fn checked_time(&self) -> Option<Timestamp> {
+    fn checked_time(&mut self) -> Option<Timestamp> {
         let now = Timestamp::now();
         let checked = self.shared.member.get().map_or(Ok(()), |member| member.check_clock(now));
         checked
             .inspect_err(|skew| tracing::warn!(target: LOG_TARGET, "this node stops scheduling jobs: {skew}"))
             .ok()?;
+
+        if let Some(before) = self.steps.observe(now) {
+            tracing::warn!(target: LOG_TARGET, "the clock has stepped from {before:.0} to {now:.0}");
+            self.scheduler.note_clock_step(before, now);
+        }
         Some(now)
     }
 
@@ -231,6 +242,9 @@ impl<L: Log + 'static> SchedulerThread<L> {
                 lock(&self.shared.results).by_job.retain(|job, _| is_kept(job));
             }
             Input::Heartbeat { worker, heartbeat, reply, .. } => {
+                if !worker.is_light() {
+                    self.disk_limits.set(worker, heartbeat.disk_limit);
+                }
                 let channel = self.sessions.receive(&mut self.scheduler, worker, *heartbeat, now);
                 self.replies.push(Box::new(move || _ = reply.send(channel)));
             }
@@ -251,6 +265,10 @@ impl<L: Log + 'static> SchedulerThread<L> {
         if !self.scheduler.has_workers() && is_early() {
             return;
         }
+
+        self.disk_limits.set(self.shared.worker(), self.shared.disk.limit());
+        self.scheduler.disk_room.limit = self.disk_limits.lowest();
+
         let mut task_bytes = 0;
         for (call, reply) in std::mem::take(&mut self.early) {
             if let Some(tasks) = call.new_tasks() {
@@ -280,6 +298,17 @@ impl<L: Log + 'static> SchedulerThread<L> {
             let answered = response(&mut self.scheduler, call, now);
             self.replies.push(Box::new(move || _ = reply.send(answered)));
         }
+        self.report_disk_refusals();
+    }
+
+    /// Publishes the requests that were refused for lack of disk space, for `status --budgets`.
+    fn report_disk_refusals(&mut self) {
+        let room = &mut self.scheduler.disk_room;
+        let count @ 1.. = std::mem::take(&mut room.refusals) else { return };
+
+        let node = room.limit.map(|limit| limit.node).filter(|node| *node != self.shared.worker());
+        let job = self.scheduler.state().tasks().largest_job().cloned();
+        self.shared.disk.count_refusals(count, job, node);
     }
 
     /// The time until the next deadline.

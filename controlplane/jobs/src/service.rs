@@ -22,6 +22,7 @@ use raft::peer::{Endpoint, Service, Services};
 use raft::{Group, Settings};
 
 use super::calls::JobError;
+use super::disk_budget;
 use super::job_state::{Documents, JobMetrics, JobState, RETRY_DELAY, lock};
 use super::replication::group::{GroupLog, JobsMachine, adopt};
 use super::replication::log::LogError;
@@ -51,7 +52,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct ServiceOptions {
     /// The directory for the job log and output. `None` on a node without a data directory.
     pub directory: Option<PathBuf>,
-    /// The node's files and directories that output must leave the room to be written once more.
+    /// The node's files and directories that output and tasks must leave the room to be written once more.
     pub protected_paths: Vec<PathBuf>,
     /// The capacity and labels of this node's worker.
     pub offer: Offer,
@@ -300,6 +301,9 @@ impl JobService {
 
     fn start_worker(&self, threads: &mut Threads, identity: &str) -> Result<(), String> {
         if threads.worker.is_none() {
+            let watched = disk_budget::watch(&self.shared, self.directory()?);
+            watched.map_err(|error| format!("jobs: {error}"))?;
+
             let options = &self.shared.options;
             let context = Context {
                 disk: Arc::default(),

@@ -120,6 +120,8 @@ impl Transport for NodeTransport {
     }
 
     async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<Channel, ProtocolError> {
+        let heartbeat = Heartbeat { disk_limit: self.shared.disk.limit(), ..heartbeat };
+
         match &mut *self.heartbeats.lock().await {
             Some(peer) => call_leader(peer, HEARTBEAT, &heartbeat).await,
             None => self.shared.heartbeat(self.shared.worker(), heartbeat.into()).await,

@@ -2,6 +2,7 @@
 
 use documents::schedule::JobName;
 
+use crate::job_state::JobState;
 use crate::service::JobService;
 use crate::tasks::Usage;
 use crate::tasks::memory::TASK_MEMORY;
@@ -18,6 +19,8 @@ pub struct JobUsage {
     pub task_memory: u64,
     /// The requests with new tasks that were refused for lack of memory.
     pub refused_tasks: JobRefusals,
+    /// The disk space of the logs.
+    pub disk: DiskUsage,
     /// The disk space of the output of attempts that have ended.
     pub output_bytes: u64,
     /// The outputs that were deleted early or truncated for lack of disk space.
@@ -30,6 +33,19 @@ pub struct JobUsage {
     pub command_bytes: u64,
     /// The commands that the node has killed for lack of memory.
     pub killed_commands: JobRefusals,
+}
+
+/// The disk space of a node's logs, with their snapshots.
+#[derive(Clone, Debug, Default)]
+pub struct DiskUsage {
+    /// The log of jobs, which holds the tasks.
+    pub job_log_bytes: u64,
+    /// The Raft log of the configuration.
+    pub config_log_bytes: u64,
+    /// The requests with new tasks that this node's scheduler has refused for lack of disk space.
+    pub refused_tasks: JobRefusals,
+    /// The node whose disk has caused the latest refusal, if that is another one.
+    pub lacking_node: Option<u64>,
 }
 
 /// How often jobs were refused a resource.
@@ -45,7 +61,7 @@ impl JobService {
     /// The current usage. Never waits for the disk.
     #[must_use]
     pub fn usage(&self) -> JobUsage {
-        let tasks = self.task_usage();
+        let tasks = self.shared.task_usage();
         let output = &self.shared.output_space;
         let commands = &self.shared.commands;
         let (attempt_descriptors, delayed_attempts) = descriptor_share::usage();
@@ -60,19 +76,22 @@ impl JobService {
                 count: TASK_MEMORY.refusals(),
                 job: TASK_MEMORY.largest_job(),
             },
+            disk: self.shared.disk.usage(),
             output_bytes: output.bytes(),
             lost_outputs: JobRefusals { count: output.lost_outputs(), job: output.main_writer() },
             command_bytes: commands.resident_bytes(),
             killed_commands: commands.kills(),
         }
     }
+}
 
-    fn task_usage(&self) -> Usage {
+impl JobState {
+    pub(crate) fn task_usage(&self) -> Usage {
         // Each member keeps all tasks, but only the scheduler has metrics.
-        match self.shared.member.get() {
-            Some(member) => member.machine.state().tasks().usage(),
+        match self.member.get() {
+            Some(member) => member.machine.lock_state().tasks().usage(),
             None => {
-                let tasks = self.shared.metrics().tasks;
+                let tasks = self.metrics().tasks;
                 let count = tasks.counts.waiting + tasks.counts.running + tasks.counts.failed;
                 Usage { tasks: count, bytes: tasks.bytes }
             }

@@ -296,6 +296,7 @@ async fn write(
     answered(result.map(|submitted| JobResponse {
         runs: numbers(submitted.runs),
         duplicates: numbers(submitted.duplicates),
+        released: submitted.released,
         note: jobs.note(&requested).or(warning),
     }))
 }
@@ -316,7 +317,7 @@ async fn submit(
     request: JobRequest,
     key: Option<String>,
 ) -> Result<Submitted, JobError> {
-    if matches!(request, JobRequest::Enqueue { .. }) {
+    if matches!(request, JobRequest::Enqueue { .. } | JobRequest::Release(_)) {
         match jobs.submit(request.clone(), key.clone()).await {
             // The scheduler of an earlier release takes the tasks without naming the duplicates.
             Err(error) if error.status == StatusCode::NOT_IMPLEMENTED => {}
@@ -324,7 +325,7 @@ async fn submit(
         }
     }
 
-    Ok(Submitted { runs: jobs.act(request, key).await?, duplicates: Vec::new() })
+    Ok(Submitted { runs: jobs.act(request, key).await?, ..Submitted::default() })
 }
 
 pub(super) fn read_body(body: Result<Bytes, BytesRejection>) -> Result<Bytes, JobError> {

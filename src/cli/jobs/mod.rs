@@ -9,6 +9,7 @@ mod follow;
 mod import;
 mod next;
 mod pipelines;
+mod release;
 mod streams;
 pub(crate) mod tasks;
 pub(crate) mod workers;
@@ -126,6 +127,9 @@ fn dispatch(command: JobCommand) -> Result<(), Failure> {
         }
         JobCommand::Resume { job, namespace, server } => {
             commands::request(&JobRequest::Resume(namespace.qualify(&job)?), &server)
+        }
+        JobCommand::Release { job, namespace, server } => {
+            return release::run(job.as_deref(), &namespace, &server);
         }
         JobCommand::Workers(show) => commands::workers(show),
         JobCommand::Pools { namespace, show } => commands::pools(&namespace, show),

@@ -51,6 +51,7 @@ pub(super) struct Refusals {
     backends: u64,
     spool: u64,
     job_output: u64,
+    tasks_on_disk: u64,
 }
 
 impl BudgetMeter {
@@ -101,6 +102,7 @@ impl BudgetMeter {
                 + self.sum(|it| it.protocols.tcp.closed_no_descriptor.get()),
             spool: self.proxy_errors(ProxyError::SpoolFull),
             job_output: jobs.lost_outputs.count,
+            tasks_on_disk: jobs.disk.refused_tasks.count,
         }
     }
 
@@ -128,6 +130,11 @@ impl BudgetMeter {
         match &*budget.consumer {
             "backends" => {
                 Some(named("Service", self.served.subscribe().get().busiest_backend()?.0))
+            }
+            "tasks" if budget.resource == Budget::DISK => {
+                let disk = self.jobs.usage().disk;
+                let place = disk.lacking_node.map(|node| format!(" on node {node}"));
+                Some(job(disk.refused_tasks)? + &place.unwrap_or_default())
             }
             "tasks" => job(self.jobs.usage().refused_tasks),
             "commands" => job(self.jobs.usage().killed_commands),
@@ -206,13 +213,16 @@ impl BudgetMeter {
 
     fn disk(&self, resources: &Resources, refused: &Refusals) -> Vec<Budget> {
         let row = |consumer, used| Budget::new(Budget::DISK, consumer, used);
+        let jobs = self.jobs.usage();
 
         vec![
             row(Budget::ALL, resources.disk.used_bytes).limit(resources.disk.limit_bytes),
             row("spool", self.sum(|it| it.protocols.http.spool_disk.get()))
                 .limit(self.bodies.settings().max_node_bytes)
                 .refused(refused.spool),
-            row("job_output", self.jobs.usage().output_bytes).refused(refused.job_output),
+            row("job_output", jobs.output_bytes).refused(refused.job_output),
+            row("tasks", jobs.disk.job_log_bytes).refused(refused.tasks_on_disk),
+            row("raft_config", jobs.disk.config_log_bytes),
         ]
     }
 }

@@ -1,11 +1,12 @@
-//! Tests of requests to a job scheduler whose disk is full, so that it cannot write its log.
+//! Tests of a job scheduler whose disk is full, or would be filled by tasks.
 
-use support::commands::{apply, run_with};
+use support::commands::{apply, must, must_soon, run_with};
 use support::http_node::Folder;
+use support::resp::Value;
 use support::small_disk::SmallDisk;
 use support::{Node, Options, eventually};
 
-use super::cluster::{SOON, command};
+use super::cluster::{SOON, command, start};
 use super::light_workers::run;
 
 #[test]
@@ -36,4 +37,57 @@ fn the_request_that_fills_the_disk_gets_an_error() {
 
     disk.free();
     eventually("requests succeed again", SOON, || submit().good);
+}
+
+#[test]
+#[ignore = "ci: slow, needs root"]
+fn tasks_leave_room_for_keys_and_are_cancelled_on_a_full_volume() {
+    for is_cluster in [false, true] {
+        let dir = Folder::new();
+        let disk = SmallDisk::new(&dir.path("a"), 40);
+        let node = start(&dir, "a", &["--worker", "--durability", "always"]);
+        apply(node.admin, &command("mail", "", "true"));
+        if is_cluster {
+            must(node.admin, &["cluster", "token", "--worker"]);
+        }
+        must_soon(node.admin, &["job", "enqueue", "mail", "--delay", "1d", "--body", "first"]);
+
+        let tasks = format!("{{\"delay\": \"1d\", \"body\": \"{}\"}}\n", "x".repeat(100_000));
+        let enqueue =
+            || run_with(node.admin, &["job", "enqueue", "mail", "-f", "-"], &tasks.repeat(10));
+        let refused = std::iter::repeat_with(enqueue).take(40).find(|output| !output.good);
+        let error = refused.expect("tasks stop before the volume is full").err;
+        assert!(error.contains("has no room beyond"), "{error}");
+
+        let mut client = node.client();
+        for _ in 0..30 {
+            assert_eq!(client.command(&["SET", "page", &"v".repeat(100_000)]), Value::ok());
+        }
+
+        eventually("the budget has the log", SOON, || log_bytes(&node) > 8_000_000);
+        eventually("the node holds spare space", SOON, || holds_deleted_file(&node, "spare"));
+
+        disk.fill();
+        must(node.admin, &["job", "cancel", "--all", "mail"]);
+        eventually("the space is free", SOON, || log_bytes(&node) < 4_000_000);
+
+        disk.free();
+        eventually("tasks are accepted again", SOON, || enqueue().good);
+    }
+}
+
+/// The size of the log of jobs, as the node's budgets have it.
+fn log_bytes(node: &Node) -> u64 {
+    const SERIES: &str = r#"corelane_budget_used{resource="disk",consumer="tasks"} "#;
+    let (_, _, metrics) = support::http::get(node.admin, "/metrics");
+
+    let value = metrics.lines().find_map(|line| line.strip_prefix(SERIES));
+    value.expect("a row for tasks").parse().expect("a number")
+}
+
+fn holds_deleted_file(node: &Node, name: &str) -> bool {
+    let descriptors = std::fs::read_dir(format!("/proc/{}/fd", node.pid())).expect("it runs");
+    let mut targets = descriptors.flatten().filter_map(|it| std::fs::read_link(it.path()).ok());
+
+    targets.any(|target| target.ends_with(format!("{name} (deleted)")))
 }

@@ -1,5 +1,6 @@
 //! Tests of the job scheduler.
 
+mod clock_steps;
 pub(crate) mod cluster;
 mod containers;
 mod drain_timeout;

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use documents::job_context::SecretError;
 use documents::schedule::{Target, Url, WebhookUrl};
@@ -64,12 +64,27 @@ impl DeliveryError {
     }
 }
 
+/// A notification in the queue of its webhook.
+struct Queued {
+    notification: Arc<Notification>,
+    /// When it reaches [`MAX_AGE`]. Later steps of the wall clock do not move this.
+    deadline: Instant,
+}
+
+impl Queued {
+    fn new(notification: Arc<Notification>) -> Self {
+        let now = Timestamp::now().as_microsecond().unsigned_abs();
+        let age = Duration::from_micros(now.saturating_sub(notification.id));
+        Self { notification, deadline: Instant::now() + MAX_AGE.saturating_sub(age) }
+    }
+}
+
 /// Delivers one scheduler's webhook notifications. Dropping the notifier aborts the deliveries.
 pub(crate) struct Notifier {
     sender: Arc<Sender>,
     /// The delivery queue of each webhook, by namespace and URL. The channels are unbounded because
     /// the number of pending notifications is limited elsewhere.
-    queues: HashMap<WebhookKey, UnboundedSender<Arc<Notification>>>,
+    queues: HashMap<WebhookKey, UnboundedSender<Queued>>,
     tasks: JoinSet<()>,
     /// The ID of the newest notification that was queued.
     last_queued: u64,
@@ -119,28 +134,26 @@ impl Notifier {
                 self.tasks.spawn_on(self.sender.clone().serve(receiver), runtime);
                 queue
             });
-            _ = queue.send(notification.clone()); // the task lives as long as its queue
+            _ = queue.send(Queued::new(notification.clone())); // the task lives as long as its queue
             self.last_queued = *id;
         }
     }
 }
 
 impl Sender {
-    async fn serve(self: Arc<Self>, mut queue: UnboundedReceiver<Arc<Notification>>) {
-        while let Some(notification) = queue.recv().await {
-            self.deliver(&notification).await;
+    async fn serve(self: Arc<Self>, mut queue: UnboundedReceiver<Queued>) {
+        while let Some(Queued { notification, deadline }) = queue.recv().await {
+            self.deliver(&notification, deadline).await;
             self.jobs.notify(Input::Notified(notification.id));
         }
     }
 
-    async fn deliver(&self, notification: &Notification) {
+    async fn deliver(&self, notification: &Notification, deadline: Instant) {
         let (job, event) = (&notification.incident.job, notification.incident.event);
         let (mut backoff, mut rejections) = (FIRST_BACKOFF, 0);
         while let Err(error) = self.attempt(notification).await {
             rejections += u32::from(error.is_rejection());
-            let age =
-                Timestamp::now().as_microsecond().unsigned_abs().saturating_sub(notification.id);
-            if rejections >= MAX_REJECTIONS || Duration::from_micros(age) > MAX_AGE {
+            if rejections >= MAX_REJECTIONS || Instant::now() >= deadline {
                 tracing::error!("a webhook of job {job} never got the event {event:?}: {error}");
                 return;
             }

@@ -29,7 +29,10 @@ impl From<RequestError> for TaskRejection {
     fn from(error: RequestError) -> Self {
         match error {
             RequestError::Task(
-                TaskError::JobFull { .. } | TaskError::TableFull { .. } | TaskError::OutOfMemory,
+                TaskError::JobFull { .. }
+                | TaskError::TableFull { .. }
+                | TaskError::OutOfMemory
+                | TaskError::OutOfDisk { .. },
             ) => Self::Full,
             RequestError::Task(TaskError::UnsuitableJob { .. }) => Self::Closed(error.to_string()),
             RequestError::UnknownJob(_)

@@ -26,15 +26,7 @@ use self::streak::Streak;
 use crate::FastMap;
 use crate::job_timers::JobTimers;
 use crate::state::{RunId, State};
-use crate::tasks::{JobTasks, MAX_RUNS_PER_CHANGE};
-
-/// What the scheduler is to do with the tasks of a job.
-pub(crate) enum TaskStep {
-    /// Makes this task the head of its queue.
-    Start(RunId),
-    /// Deletes these failed tasks, whose retention has ended.
-    Expire(Vec<RunId>),
-}
+use crate::tasks::JobTasks;
 
 #[derive(Debug, Default)]
 pub(crate) struct Queues {
@@ -93,42 +85,30 @@ impl Queues {
         self.budget > 0
     }
 
-    /// A job whose tasks need [`Self::next_step`].
+    /// A job whose tasks need [`Self::next_head`].
     pub(crate) fn pop_due(&mut self, now: Timestamp) -> Option<JobName> {
         self.has_budget().then(|| self.timers.pop_due(now)).flatten()
     }
 
-    /// The next step for the tasks of a job. Without one, sets the job's timer. `policy` is `None`
-    /// if the queue is stopped or has a head already.
-    pub(crate) fn next_step(
+    /// The task that becomes the head of a job's queue now. If one does so later, sets the job's timer.
+    pub(crate) fn next_head(
         &mut self,
         job: &JobName,
         tasks: &JobTasks,
-        policy: Option<&QueuePolicy>,
+        policy: &QueuePolicy,
         now: Timestamp,
-    ) -> Option<TaskStep> {
-        let next = policy.and_then(|policy| {
-            let task = tasks.next(now)?;
-            let paced = policy.interval.map(|it| self.queue(job).pacer.next_start(it, now));
-            Some((task.run, task.due.max(paced.unwrap_or(Timestamp::MIN))))
-        });
-        let expiry = tasks.failed().next().map(|(_, at)| at);
+    ) -> Option<RunId> {
+        let task = tasks.next(now)?;
+        let paced = policy.interval.map(|it| self.queue(job).pacer.next_start(it, now));
 
-        let at = next.map(|(_, start)| start).into_iter().chain(expiry).min()?;
-        if at > now || !self.has_budget() {
-            self.timers.insert(at, job);
+        let start = task.due.max(paced.unwrap_or(Timestamp::MIN));
+        if start > now || !self.has_budget() {
+            self.timers.insert(start, job);
             return None;
         }
 
-        if let Some((run, _)) = next.filter(|(_, start)| *start <= now) {
-            self.budget -= 1;
-            return Some(TaskStep::Start(run));
-        }
-
-        let expired = tasks.failed().take_while(|(_, at)| *at <= now).take(MAX_RUNS_PER_CHANGE);
-        let runs: Vec<RunId> = expired.map(|(run, _)| run).collect();
-        self.budget = self.budget.saturating_sub(runs.len());
-        Some(TaskStep::Expire(runs))
+        self.budget -= 1;
+        Some(task.run)
     }
 
     /// The place of a job's tasks among those of the same priority. The queue that has waited

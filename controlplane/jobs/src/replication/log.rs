@@ -18,6 +18,14 @@ pub trait Log: Send {
     /// See [`LogError`]. The committed state is unaffected.
     fn shorten(&mut self, state: &State) -> Result<(), LogError>;
 
+    /// Like [`Self::shorten`], however little the log has grown.
+    ///
+    /// # Errors
+    /// See [`LogError`]. The committed state is unaffected.
+    fn compact(&mut self, state: &State) -> Result<(), LogError> {
+        self.shorten(state)
+    }
+
     /// Lets a log that keeps its own copy of the job state deduplicate that copy with `state`, to
     /// save memory. `state` equals the committed state. `changes` are those since the last call that
     /// end runs, add jobs or change tasks.

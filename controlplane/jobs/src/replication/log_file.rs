@@ -74,6 +74,11 @@ impl LogFile {
         directory.join(NAME).exists()
     }
 
+    /// The size of the log in `directory`.
+    pub(crate) fn disk_bytes(directory: &Path) -> u64 {
+        directory.join(NAME).metadata().map_or(0, |file| file.len())
+    }
+
     /// Opens or creates the log in `directory`, and replays it into a state. `random` becomes the
     /// ID of a new log.
     ///
@@ -190,7 +195,11 @@ impl Log for LogFile {
     }
 
     fn shorten(&mut self, state: &State) -> Result<(), LogError> {
-        if self.is_broken || self.length < 2 * self.base + GROWTH {
+        if self.length < 2 * self.base + GROWTH { Ok(()) } else { self.compact(state) }
+    }
+
+    fn compact(&mut self, state: &State) -> Result<(), LogError> {
+        if self.is_broken {
             return Ok(());
         }
         *self = Self::write(&self.directory, &self.identity, state).map_err(LogError::Later)?;

@@ -17,6 +17,7 @@ use tokio::runtime::Handle;
 
 use super::clocks::{CLOCK, VoterClocks};
 use super::group::JobsMachine;
+use crate::disk_budget::MAKE_ROOM;
 use crate::job_state::{JobState, SchedulerLocation};
 use crate::protocol::{
     ASK, HAND_OVER, HEARTBEAT, LIGHT_OUTPUT, OUTPUT, POLL, ProtocolError, RELAY_ALIVE,
@@ -177,6 +178,7 @@ impl JobState {
             }
             LIGHT_OUTPUT => written(&self.request_output(read(body)?).await),
             CLOCK => written(&jiff::Timestamp::now().as_millisecond()),
+            MAKE_ROOM => written(&self.disk.release_spare()),
             ASK => written(&self.answer_other(read(body)?).await?),
             OUTPUT => {
                 let read = read_output(&self.output_dir(), read(body)?);

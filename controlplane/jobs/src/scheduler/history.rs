@@ -52,7 +52,8 @@ fn history(
         // The runs for the items of one instant count as one.
         *count += usize::from(latest.replace(run.batch(id)) != Some(run.batch(id)));
         let retention = retention.filter(|_| *count > limit && newer < MAX_RETAINED_RUNS);
-        let kept_until = retention.and_then(|it| expiry(run, it)).filter(|at| *at > now);
+        let kept_until =
+            retention.and_then(|it| expiry(model, run, it, now)).filter(|at| *at > now);
         next_expiry = next_expiry.into_iter().chain(kept_until).min();
         (id, *count <= limit || kept_until.is_some())
     });

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use documents::schedule::{ConcurrencyPolicy, Delivery, JobName};
+use documents::schedule::{ConcurrencyPolicy, Delivery, JobName, JobSpec};
 use jiff::Timestamp;
 
 use super::cancellation::is_graph_cut_short;
@@ -14,7 +14,7 @@ use super::queue::Turn;
 use super::retention::stored_result;
 use super::{Effect, EndedRun, Scheduler, absent, returning};
 use crate::queues::{MAX_RETRY_AFTER, Verdict};
-use crate::state::{Cause, Change, Ending, Part, Phase, RunId};
+use crate::state::{Cause, Change, Ending, Part, Phase, Run, RunId};
 
 /// The items of a new step of the pipeline `first`, if it has `withItemsFrom`. An error holds
 /// the ending and the message of a step that does not run.
@@ -131,6 +131,7 @@ impl Scheduler {
     pub(super) fn over(&mut self, id: RunId, ending: Ending, detail: String, now: Timestamp) {
         // The retry delay counts from now, not from the last `advance`.
         self.clock = self.clock.max(now);
+        self.model.uptime.advance(now);
         let verdict = self.judge_task(id, ending, &detail, now);
         let Some(run) = self.model.state.run(id) else { return };
         let failures = run.failures + 1;
@@ -325,17 +326,7 @@ impl Scheduler {
         let is_held = run.obeys_pauses() && (job.paused || spec.suspended);
         if has_turn && !is_held {
             // A clock that was set back must not extend the delay.
-            let longest = match run.failures {
-                0 => Duration::ZERO,
-                failures => spec.retries.wait_after(failures, &salt(&spec.name, id)),
-            };
-            // A new scheduler does not know yet whether any worker shares the fate of its commands.
-            let backoff = match returning::is_command_lost_in_crash(spec, run, &run.detail) {
-                true => returning::crash_backoff(run),
-                false => returning::backoff(run),
-            };
-            let longest = longest.max(backoff).max(Duration::from_secs(1));
-            let longest = longest.max(spec.check_interval().unwrap_or_default());
+            let longest = longest_wait(spec, id, run);
             if self.hold_for_other_schedules(id, spec) {
                 return;
             }
@@ -344,6 +335,23 @@ impl Scheduler {
             self.later.insert((self.turns.entry(id).or_insert(turn).place, id));
         }
     }
+}
+
+/// The longest wait that the scheduler chooses for the next attempt of a run, unless a response asks
+/// for more.
+pub(super) fn longest_wait(spec: &JobSpec, id: RunId, run: &Run) -> Duration {
+    let retry = match run.failures {
+        0 => Duration::ZERO,
+        failures => spec.retries.wait_after(failures, &salt(&spec.name, id)),
+    };
+    // A new scheduler does not know yet whether any worker shares the fate of its commands.
+    let backoff = match returning::is_command_lost_in_crash(spec, run, &run.detail) {
+        true => returning::crash_backoff(run),
+        false => returning::backoff(run),
+    };
+    let check = spec.check_interval().unwrap_or_default();
+
+    retry.max(backoff).max(check).max(Duration::from_secs(1))
 }
 
 /// The seed for a run's retry jitter, which spreads the retries of runs that fail together.

@@ -14,6 +14,7 @@ mod attempts;
 mod backfills;
 pub(super) mod blocked;
 mod cancellation;
+mod clock_steps;
 mod concurrency;
 mod counts;
 mod due;
@@ -22,6 +23,7 @@ mod every_node;
 mod fan_out;
 mod fleet;
 mod graphs;
+mod held_schedules;
 mod history;
 mod job_search;
 mod lifecycle;
@@ -50,6 +52,7 @@ mod status;
 mod stuck_slots;
 mod successes;
 mod task_backup;
+mod task_retention;
 mod task_status;
 mod tasks;
 pub(super) mod timetable;
@@ -69,6 +72,7 @@ use self::assignment::Reported;
 pub use self::assignment::{UnknownWorker, WorkerHello};
 use self::attempts::Attempts;
 pub use self::backfills::{BackfillPlan, BackfillRange, Rerun};
+use self::clock_steps::TaskReview;
 pub use self::concurrency::PoolStatus;
 use self::concurrency::Slots;
 pub use self::counts::{Counts, Lateness};
@@ -78,6 +82,8 @@ use self::fan_out::InputsCache;
 pub use self::fan_out::StepContext;
 use self::fleet::Fleet;
 use self::graphs::Graphs;
+use self::held_schedules::HeldSchedules;
+pub use self::held_schedules::{MAX_RELEASED, ReleasedSchedule};
 pub(crate) use self::job_search::{FoundJobs, JobOrder};
 pub use self::job_search::{JobCursor, JobSearch};
 use self::model::Model;
@@ -106,6 +112,7 @@ use self::workers::kind;
 pub use self::workspaces::WorkspaceUse;
 use self::workspaces::Workspaces;
 use super::FastMap;
+use super::disk_budget::DiskRoom;
 use super::queues::Queues;
 use super::scheduler::standby::Standby;
 use super::scheduler::timetable::Timetable;
@@ -158,6 +165,7 @@ pub struct Scheduler {
     expiries: Expiries,
     queues: Queues,
     queue_alerts: QueueAlerts,
+    pub(crate) disk_room: DiskRoom,
     /// The result that a worker has just reported, while it is processed.
     reported: Option<Reported>,
     /// The highest ID of a webhook notification that was delivered or abandoned.
@@ -165,6 +173,8 @@ pub struct Scheduler {
     watched: Watched,
     pending_pauses: PendingPauses,
     absence_clock: AbsenceClock,
+    task_review: TaskReview,
+    held_schedules: HeldSchedules,
     /// The latest time that the caller has passed to the scheduler.
     clock: Timestamp,
     changes: Vec<Change>,
@@ -196,6 +206,7 @@ impl Scheduler {
         scheduler.set_jobs(jobs, revision, now);
         scheduler.remove_deleted(gone);
         scheduler.queues.restore_health(&scheduler.model.state, &scheduler.model.jobs);
+        scheduler.begin_review();
         scheduler
     }
 
@@ -211,7 +222,7 @@ impl Scheduler {
         scheduler.model.graphs = Graphs::new(&scheduler.model.jobs);
         scheduler.requeue_waiting();
         scheduler.queues.restore_health(&scheduler.model.state, &scheduler.model.jobs);
-        scheduler.expiries.restart_sweep();
+        scheduler.begin_review();
         scheduler
     }
 
@@ -227,9 +238,13 @@ impl Scheduler {
         for (id, run) in state.runs().filter(|(_, run)| run.phase == Phase::Running) {
             unconfirmed.entry(run.worker()).or_default().push(id);
         }
+
+        let mut model = Model::new(state);
+        model.uptime.resume(now);
+
         Self {
-            workspaces: Workspaces::new(&state, now),
-            model: Model::new(state),
+            workspaces: Workspaces::new(&model.state, now),
+            model,
             is_copy: false,
             timetables: Default::default(),
             held: HashSet::new(),
@@ -250,11 +265,14 @@ impl Scheduler {
             expiries: Expiries::default(),
             queues: Queues::default(),
             queue_alerts: QueueAlerts::default(),
+            disk_room: DiskRoom::default(),
             reported: None,
             last_notification: 0,
             watched: Watched::default(),
             pending_pauses: PendingPauses::default(),
             absence_clock: AbsenceClock::new(now),
+            task_review: TaskReview::default(),
+            held_schedules: HeldSchedules::default(),
             clock: now,
             changes: Vec::new(),
             effects: Vec::new(),
@@ -266,6 +284,8 @@ impl Scheduler {
     /// Replaces the set of jobs, and stops the attempts of those that are gone. Their state is
     /// dropped if a later revision has deleted them, and kept if files lack them (revision 0).
     pub fn set_jobs(&mut self, jobs: impl Into<Jobs>, revision: u64, now: Timestamp) {
+        self.model.uptime.advance(now);
+
         let jobs = jobs.into();
         let before = std::mem::replace(&mut self.model.jobs, jobs.clone());
         let mut has_changed = !jobs.context().has_settings_of(before.context());
@@ -311,6 +331,10 @@ impl Scheduler {
         let tables = self.timetables.iter_mut().zip(checks);
         tables.for_each(|(table, checks)| table.insert_all(checks));
         self.apply_pending_pauses(now);
+        if !returned.is_empty() {
+            // The tasks of an absent job neither expire nor are reviewed.
+            self.begin_review();
+        }
         // Recorded last, so that a successor that sees this revision also has records of all its
         // jobs.
         if self.model.state.documents() != revision {
@@ -327,7 +351,9 @@ impl Scheduler {
     pub fn advance(&mut self, now: Timestamp) -> bool {
         let is_back = now.saturating_add(BACK).is_ok_and(|later| later < self.clock);
         let before = std::mem::replace(&mut self.clock, now);
+        self.model.uptime.advance(now);
         if is_back {
+            self.begin_review();
             self.requeue_waiting();
         }
         self.settle(now);
@@ -344,13 +370,15 @@ impl Scheduler {
         }
         self.expire_waiters(now);
         self.settle(now);
+        let is_reviewed = self.review(now);
         self.queues.begin_pass(BUDGET);
         self.launch_within_limits(now);
-        self.expire_task_ids(now, tasks::ID_EXPIRY_DELAY);
+        self.expire_tasks(now);
         self.check_deadlines(now);
         self.check_queue_alerts(now);
         self.expire_history(now);
-        all && self.queues.has_budget()
+        self.store_uptime();
+        all && is_reviewed && self.queues.has_budget()
     }
 
     /// Applies a decision about a due job. Returns the run that it creates, if any.
@@ -396,6 +424,11 @@ impl Scheduler {
     #[must_use]
     pub fn state(&self) -> &State {
         &self.model.state
+    }
+
+    /// The latest time that the caller has passed.
+    pub(crate) fn clock(&self) -> Timestamp {
+        self.clock
     }
 
     /// The number of running attempts.

@@ -14,7 +14,7 @@ use super::pipeline_run::PipelineRun;
 use super::request_error::{RequestError, UnknownJob};
 use super::run_index::RunIndex;
 use super::spec_cache::{KnownJob, SharedKnownJobs};
-use crate::state::{Cause, Phase, RunId, State};
+use crate::state::{Cause, Phase, RunId, State, Uptime};
 
 /// Maximum number of names searched for a spelling suggestion.
 const MAX_HINT_CANDIDATES: usize = 100_000;
@@ -22,6 +22,8 @@ const MAX_HINT_CANDIDATES: usize = 100_000;
 pub(super) struct Model {
     pub(super) state: State,
     pub(super) index: RunIndex,
+    /// The record in `state`, continued up to the present.
+    pub(super) uptime: Uptime,
     pub(super) jobs: Jobs,
     pub(super) known: SharedKnownJobs,
     pub(super) graphs: Graphs,
@@ -33,7 +35,9 @@ impl Model {
     /// A model without documents.
     pub(super) fn new(state: State) -> Self {
         let (jobs, known, graphs) = Default::default();
-        Self { index: RunIndex::new(&state), state, jobs, known, graphs, has_old_members: false }
+        let index = RunIndex::new(&state);
+        let uptime = state.uptime().clone();
+        Self { index, uptime, state, jobs, known, graphs, has_old_members: false }
     }
 
     /// The parsed job, from the cache if possible.

@@ -173,6 +173,8 @@ impl Scheduler {
         let is_active = |job: &&JobName| !self.is_stopped(job);
         let mut health = JobHealth {
             absent: absent::describe(state, state.absent_jobs().map(|job| &**job)),
+            held_schedules: self.describe_held_schedules(),
+            held_tasks: self.describe_delayed_tasks(),
             ..JobHealth::default()
         };
 

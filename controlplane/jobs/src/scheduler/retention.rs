@@ -29,11 +29,14 @@ pub(super) struct Expiries {
     /// history. Setting them all up at once would delay a new scheduler's start.
     sweep: Option<RunId>,
     last_step: Timestamp,
+    /// When to look for failed tasks whose retention has ended.
+    pub(super) next_task_search: Timestamp,
 }
 
 impl Expiries {
     pub(super) fn restart_sweep(&mut self) {
         self.sweep = Some(RunId(0));
+        self.next_task_search = Timestamp::UNIX_EPOCH;
     }
 
     /// Schedules an immediate trim of a job's run history, if the job has a retention period
@@ -63,10 +66,17 @@ impl Expiries {
     }
 }
 
-/// The time at which an ended run expires from the run history, if runs are kept for `retention`.
-pub(super) fn expiry(run: &Run, retention: Duration) -> Option<Timestamp> {
-    let Phase::Ended(_, at) = run.phase else { return None };
-    at.saturating_add(retention).ok()
+/// The time at which an ended run expires from the run history, if runs are kept for `retention`
+/// and the scheduler keeps running.
+pub(super) fn expiry(
+    model: &Model,
+    run: &Run,
+    retention: Duration,
+    now: Timestamp,
+) -> Option<Timestamp> {
+    let Phase::Ended(_, ended) = run.phase else { return None };
+    let left = retention.saturating_sub(model.uptime.age(ended).uptime.unsigned_abs());
+    now.saturating_add(left).ok()
 }
 
 /// Returns the part of a run's result to store in the job state, if any. Output values are kept

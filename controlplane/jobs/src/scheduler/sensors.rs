@@ -39,7 +39,9 @@ impl Waiters {
     }
 }
 
-fn deadline(since: Timestamp, wait_for: &WaitFor) -> Timestamp {
+/// The end of a wait that began at `since`, which no step of the clock moves.
+fn deadline(model: &Model, since: Timestamp, wait_for: &WaitFor) -> Timestamp {
+    let since = model.uptime.correct(since).unwrap_or(since);
     since.saturating_add(wait_for.timeout).unwrap_or(Timestamp::MAX)
 }
 
@@ -53,7 +55,7 @@ pub(super) fn limit_check(
 ) -> Arc<JobSpec> {
     let wait_for = spec.pipeline.wait_for.as_ref().filter(|it| it.interval.is_some());
     let Some((wait_for, run)) = wait_for.zip(model.state.run(id)) else { return spec };
-    let deadline = deadline(run.wait.map_or(now, |wait| wait.since), wait_for);
+    let deadline = deadline(model, run.wait.map_or(now, |wait| wait.since), wait_for);
     let left = Duration::try_from(deadline.duration_since(now)).unwrap_or_default();
     let left = left.max(MIN_CHECK_TIME.min(wait_for.timeout));
     let own = spec.timeout.or(matches!(spec.action, Action::Http(_)).then_some(HTTP_TIMEOUT));
@@ -159,7 +161,8 @@ impl Scheduler {
         let Some(run) = self.model.state.run(id) else { return };
         let started = run.tries.map_or(now, |tries| tries.latest);
         let Wait { since, checks } = run.wait.unwrap_or(Wait { since: started, checks: 0 });
-        let (deadline, failures) = (deadline(since, wait_for), run.failures);
+        let since = if self.model.uptime.correct(since).is_some() { since } else { now };
+        let (deadline, failures) = (deadline(&self.model, since, wait_for), run.failures);
         if now >= deadline {
             let timeout = wait_for.timeout;
             let detail = format!("no check has succeeded within {timeout:?} (waitFor): {detail}");
@@ -186,12 +189,16 @@ impl Scheduler {
             return false;
         };
         let Some((job, _)) = missing_run(&self.model, run, spec) else { return false };
-        let (since, is_new) = (run.wait.map_or(self.clock, |wait| wait.since), run.wait.is_none());
-        if is_new {
+
+        // A start in the future would extend the timeout.
+        let stored = run.wait.map(|wait| wait.since);
+        let since =
+            stored.filter(|it| self.model.uptime.correct(*it).is_some()).unwrap_or(self.clock);
+        if stored != Some(since) {
             self.record(Change::Wait(id, Wait { since, checks: 0 }));
             self.has_changed(&spec.name);
         }
-        self.waiters.timeouts.insert((deadline(since, wait_for), id, job.clone()));
+        self.waiters.timeouts.insert((deadline(&self.model, since, wait_for), id, job.clone()));
         self.waiters.by_job.entry(job).or_default().insert(id);
         true
     }
@@ -213,7 +220,8 @@ impl Scheduler {
             let Some(known) = self.model.known(&run.job) else { continue };
             // A repeated run has a later timeout.
             let wait = known.spec.pipeline.wait_for.as_ref().zip(run.wait);
-            let wait = wait.filter(|(wait_for, wait)| deadline(wait.since, wait_for) == at);
+            let wait =
+                wait.filter(|(wait_for, wait)| deadline(&self.model, wait.since, wait_for) == at);
             if let Some((wait_for, _)) = wait
                 && let Some(reason) = missing_run_reason(&self.model, run, &known.spec)
             {

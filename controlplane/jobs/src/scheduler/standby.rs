@@ -9,10 +9,11 @@ use documents::resources::JobDifference;
 use documents::schedule::JobName;
 use jiff::{SignedDuration, Timestamp};
 
+use super::held_schedules::is_ahead;
 use super::timetable::Timetable;
 use super::{BACK, next_check};
 use crate::job_state::Documents;
-use crate::state::State;
+use crate::state::{JobRecord, State};
 
 /// How long after a job's due time a Raft follower waits before it recomputes the job's next due
 /// time. By then the leader has normally committed the start or skip of the run.
@@ -45,6 +46,16 @@ pub(crate) struct Standby {
     latest: Timestamp,
 }
 
+/// Like [`next_check`], but a held schedule stays due, since a user can release it at any time.
+fn earliest_check(
+    jobs: &Jobs,
+    name: &str,
+    record: Option<JobRecord>,
+    now: Timestamp,
+) -> Option<(usize, Timestamp)> {
+    next_check(jobs, name, record.filter(|record| !is_ahead(record, now)).as_ref(), now)
+}
+
 impl Standby {
     /// Starts over if the clock was set back. Entries that were made while it was ahead would be
     /// too late by the same amount.
@@ -62,7 +73,7 @@ impl Standby {
         let mut checks = [Vec::new(), Vec::new()];
         jobs.compare(&self.jobs, |name, difference| {
             let next = match difference {
-                JobDifference::Changed => next_check(&jobs, name, state.job(name).as_ref(), now),
+                JobDifference::Changed => earliest_check(&jobs, name, state.job(name), now),
                 JobDifference::Removed => None,
             };
             next.into_iter().for_each(|(kind, at)| checks[kind].push((at, name)));
@@ -98,7 +109,7 @@ impl Standby {
                 drop(state);
                 for (job, record) in step.iter().zip(records) {
                     // A job that is paused or not started yet is due for the next scheduler.
-                    if let Some((kind, at)) = next_check(&self.jobs, job, record.as_ref(), now) {
+                    if let Some((kind, at)) = earliest_check(&self.jobs, job, record, now) {
                         checks[kind].push((at.max(now), &**job));
                     }
                 }
@@ -193,6 +204,23 @@ mod tests {
         standby.follow_documents(documents.clone(), leader.state(), start);
         standby.follow_runs(|| leader.state(), start + SignedDuration::from_hours(1));
         standby.follow_documents(documents, leader.state(), start);
+        let mut next = Scheduler::take_over(leader.state().clone(), standby, start);
+        join(&mut next, start);
+        next.advance(start + SignedDuration::from_mins(1));
+        assert_eq!(next.running(), 1);
+    }
+
+    #[test]
+    fn a_follower_starts_the_runs_of_a_released_schedule() {
+        let start: Timestamp = "2027-01-01T00:00:00Z".parse().expect("an instant");
+        let documents = apply(&mut ConfigState::default(), job(0, "* * * * *"));
+        let ahead = start + SignedDuration::from_hours(9_600);
+        let mut leader = Scheduler::new(State::default(), documents.jobs.clone(), 1, ahead);
+
+        let mut standby = Standby::default();
+        standby.follow_documents(documents, leader.state(), start);
+        leader.release_schedules(None, start).expect("no job is named");
+
         let mut next = Scheduler::take_over(leader.state().clone(), standby, start);
         join(&mut next, start);
         next.advance(start + SignedDuration::from_mins(1));

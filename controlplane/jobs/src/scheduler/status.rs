@@ -20,7 +20,7 @@ use super::{PipelineStatus, Scheduler, TaskCounts};
 use crate::state::{Cause, Ending, JobRecord, Phase, Run, RunId, WorkerId};
 
 /// A backward clock step above this size is reported in a job's status.
-const SET_BACK: SignedDuration = SignedDuration::from_secs(60);
+pub(super) const SET_BACK: SignedDuration = SignedDuration::from_secs(60);
 
 pub(crate) const NO_SCHEDULER: &str = "no node schedules jobs just now";
 /// The reason given when no worker can run commands.
@@ -290,7 +290,7 @@ impl Scheduler {
             let reason = "the scheduling node is draining (concurrencyPolicy: Replace)";
             return Some(format!("the active run is not replaced while {reason}"));
         }
-        if spec.schedule.is_some() && job.decided.duration_since(self.clock) > SET_BACK {
+        if spec.schedule.is_some() && super::held_schedules::is_ahead(job, self.clock) {
             let at = whole_seconds(job.decided);
             return Some(format!(
                 "the clock was set back: what was due until {at} has had its turn already"

@@ -13,7 +13,8 @@ use crate::state::{Cause, Change, RunId};
 pub(super) fn success_deadline(model: &Model, job: &JobName) -> Option<Timestamp> {
     let watch =
         model.state.notifications().success_watches().get(job).filter(|it| !it.is_reported)?;
-    watch.since.saturating_add(model.known(job)?.spec.alerts.no_success_within?).ok()
+    let since = model.uptime.correct(watch.since).unwrap_or(watch.since);
+    since.saturating_add(model.known(job)?.spec.alerts.no_success_within?).ok()
 }
 
 impl Scheduler {

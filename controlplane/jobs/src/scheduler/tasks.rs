@@ -1,18 +1,15 @@
 //! Adds, starts, repeats and deletes tasks. Between their start and their end they are ordinary runs.
 
 use documents::schedule::{JobName, QueuePolicy};
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 
 use super::model::Model;
 use super::parameters::check_parameters;
 use super::returning::lost_attempts;
 use super::{Effect, RequestError, Scheduler, UnknownJob};
-use crate::queues::{AttemptEnd, TaskStep, Verdict};
+use crate::queues::{AttemptEnd, Verdict};
 use crate::state::{Change, Ending, Phase, Run, RunId};
 use crate::tasks::{Admission, JobTasks, MAX_RUNS_PER_CHANGE, NewTask, TaskChange, TaskError};
-
-/// How long expired IDs may stay in memory, so that one change forgets many.
-pub(super) const ID_EXPIRY_DELAY: SignedDuration = SignedDuration::from_mins(1);
 
 /// Whether a due task has a higher priority than the head of its queue, which has not started yet.
 fn is_outranked(model: &Model, tasks: &JobTasks, head: RunId, now: Timestamp) -> bool {
@@ -42,9 +39,9 @@ impl Scheduler {
             .known(&job)
             .ok_or_else(|| UnknownJob { name: job.to_string(), hint: String::new() })?;
         tasks.iter().try_for_each(|task| check_parameters(&self.model, &job, &task.parameters))?;
-        self.expire_task_ids(now, SignedDuration::ZERO);
+        self.free_expired_ids(&job, tasks, now);
         let target = (&*known.spec, self.model.graphs.of_job(&job).is_some());
-        let Admission { runs, rows } = Admission::new(
+        let Admission { runs, rows, added } = Admission::new(
             self.model.state.tasks(),
             target,
             tasks,
@@ -52,6 +49,7 @@ impl Scheduler {
             now,
         )?;
         if let Some(rows) = rows {
+            self.disk_room.admit(self.model.state.tasks().usage(), added)?;
             if !self.model.state.tasks().of(&job).is_some_and(JobTasks::has_unfinished) {
                 self.queues.clear_health(&job);
             }
@@ -137,11 +135,11 @@ impl Scheduler {
         }
     }
 
-    /// Gives each queue with a due task a head, and deletes the failed tasks that have expired.
+    /// Gives each queue with a due task a head.
     pub(super) fn start_tasks(&mut self, now: Timestamp) {
         while let Some(job) = self.queues.pop_due(now) {
             if self.model.state.is_absent(&job) {
-                continue; // not even its failed tasks expire
+                continue;
             }
             let is_paused = self.model.state.job(&job).is_none_or(|record| record.paused);
             let is_closed = is_paused || self.is_queue_held(&job);
@@ -156,15 +154,12 @@ impl Scheduler {
 
                 let needs_head = head.is_none() && !self.is_at_overload_limit(&job);
                 let policy = open.as_ref().filter(|_| needs_head).map(|it| &it.spec.queue);
-                match self.queues.next_step(&job, tasks, policy, now) {
-                    Some(TaskStep::Start(id)) => {
-                        self.record(Change::Task(TaskChange::Start(job.clone(), id)));
-                        self.enqueue(id);
-                        self.deadlines.watch_deadline(&self.model, id);
-                    }
-                    Some(TaskStep::Expire(runs)) => self.delete_tasks(&job, &runs, now),
-                    None => break,
-                }
+                let next = policy.and_then(|it| self.queues.next_head(&job, tasks, it, now));
+                let Some(id) = next else { break };
+
+                self.record(Change::Task(TaskChange::Start(job.clone(), id)));
+                self.enqueue(id);
+                self.deadlines.watch_deadline(&self.model, id);
             }
 
             if let Some(known) = open {
@@ -244,19 +239,6 @@ impl Scheduler {
         self.has_changed(&job);
         self.ended_jobs.insert(job);
         true
-    }
-
-    /// Forgets the IDs whose retention has ended, if the oldest has been expired for `delay`.
-    pub(super) fn expire_task_ids(&mut self, now: Timestamp, delay: SignedDuration) {
-        if self
-            .model
-            .state
-            .tasks()
-            .next_id_expiry()
-            .is_some_and(|at| now.duration_since(at) >= delay)
-        {
-            self.record(Change::Task(TaskChange::ExpireIds(now)));
-        }
     }
 
     /// The number of tasks that are lost with each of these jobs, whether or not the scheduler has

@@ -70,6 +70,13 @@ impl Workspaces {
         self.owners.get(&first) == Some(&worker)
     }
 
+    /// Keeps a clock that was set back from extending the waits for absent workers.
+    pub(super) fn limit_waits(&mut self, now: Timestamp) {
+        for until in self.restarting.values_mut() {
+            *until = restart_deadline(now).min(*until);
+        }
+    }
+
     pub(super) fn worker_returned(&mut self, worker: WorkerId) {
         self.restarting.remove(&worker);
     }

@@ -8,6 +8,7 @@ use jiff::Timestamp;
 use super::run::{
     AttemptHistory, Cause, Destination, Ending, FencingToken, KEPT_CHECKS, Part, Phase, Run, RunId,
 };
+use super::uptime::{self, Uptime};
 use super::{Change, DroppedRun, GraphRef, JobRecord, JobRuns, State};
 use crate::finished_spans::Span;
 use crate::run_result::RunResult;
@@ -44,6 +45,7 @@ impl State {
                 self.set_result(run, None);
                 self.enter(run, Phase::Waiting(at));
             }
+            Change::Cancel(uptime::CARRIER, text) => self.uptime = Uptime::parse(&text),
             Change::Cancel(run, detail) => {
                 self.with_run(run, |run| (run.cancelled, run.detail) = (true, detail));
             }

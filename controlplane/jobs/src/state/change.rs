@@ -83,7 +83,8 @@ pub enum Change {
         /// The reason for the retry.
         detail: String,
     },
-    /// Marks a run as cancelled, with the reason. `End` follows when its attempt has stopped.
+    /// Marks a run as cancelled, with the reason. `End` follows when its attempt has stopped. For
+    /// run 0, stores the periods in which a scheduler has run instead.
     Cancel(RunId, String),
     /// Ends a run.
     End {

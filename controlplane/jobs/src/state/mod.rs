@@ -8,6 +8,7 @@ mod change;
 pub(super) mod instant;
 mod pipeline;
 mod run;
+mod uptime;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +24,7 @@ pub use self::run::{
     AttemptHistory, Cause, Destination, Ending, FencingToken, Part, Phase, Run, RunId, Wait,
     WorkerId,
 };
+pub(crate) use self::uptime::Uptime;
 use documents::packed_map::PackedMap;
 use documents::schedule::JobName;
 
@@ -57,6 +59,7 @@ pub struct State {
     notifications: Notifications,
     submissions: Submissions,
     tasks: Tasks,
+    uptime: Uptime,
 }
 
 impl Default for State {
@@ -77,6 +80,7 @@ impl Default for State {
             notifications: Notifications::default(),
             submissions: Submissions::default(),
             tasks: Tasks::default(),
+            uptime: Uptime::default(),
         }
     }
 }
@@ -153,6 +157,16 @@ impl State {
 
     pub(super) fn tasks(&self) -> &Tasks {
         &self.tasks
+    }
+
+    /// The periods in which a scheduler has run, as they were last stored.
+    pub(crate) fn uptime(&self) -> &Uptime {
+        &self.uptime
+    }
+
+    /// The jobs whose names follow `name`, with their records.
+    pub(crate) fn records_after(&self, name: &str) -> impl Iterator<Item = (&str, JobRecord)> {
+        self.jobs.iter_after(name).filter_map(|(name, job)| Some((name, JobRecord::unpack(job)?)))
     }
 
     /// All runs, the oldest first.
@@ -247,6 +261,7 @@ impl State {
             notifications: self.notifications.clone(),
             submissions: self.submissions.clone(),
             tasks: self.tasks.clone(),
+            uptime: self.uptime.clone(),
         }
     }
 
@@ -274,6 +289,9 @@ impl State {
         let notifications = self.notifications.snapshot().map(Change::Notification);
         let submissions = self.submissions.iter().cloned().map(Change::Submission);
         let restored = self.tasks.restored.clone().map(TaskChange::Restored).map(Change::Task);
-        counters.chain(jobs).chain(runs).chain(notifications).chain(submissions).chain(restored)
+        let uptime = (self.uptime != Uptime::default()).then(|| self.uptime.to_change());
+
+        let all = counters.chain(uptime).chain(jobs).chain(runs);
+        all.chain(notifications).chain(submissions).chain(restored)
     }
 }

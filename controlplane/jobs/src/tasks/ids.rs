@@ -2,13 +2,15 @@
 
 use aws_lc_rs::digest::{Context, SHA256};
 use documents::shared_map::SharedMap;
+use jiff::SignedDuration;
 
 use super::outcomes::Outcomes;
 use super::task::Millis;
 use crate::state::RunId;
 
 /// How long the ID of a task that is gone is remembered.
-pub(super) const RETENTION_MS: Millis = 24 * 3_600 * 1_000;
+pub(crate) const ID_RETENTION: SignedDuration = SignedDuration::from_hours(24);
+pub(super) const RETENTION_MS: Millis = ID_RETENTION.as_millis() as Millis;
 /// Maximum number of such IDs.
 const MAX_REMEMBERED: usize = if cfg!(test) { 100 } else { 1_000_000 };
 

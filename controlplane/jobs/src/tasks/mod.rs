@@ -19,12 +19,13 @@ mod table;
 mod task;
 mod waiting;
 
+pub(crate) use self::ids::ID_RETENTION;
 pub(crate) use self::request::{Admission, Usage, bounded_tasks};
 pub use self::request::{
     InvalidTask, MAX_ID_BYTES, MAX_TASK_REQUEST_BYTES, MAX_TASKS_PER_REQUEST, NewTask, TaskError,
     check_tasks,
 };
 pub use self::rows::Rows;
-pub(crate) use self::table::{JobTasks, MAX_RUNS_PER_CHANGE, TaskDetails};
+pub(crate) use self::table::{JobTasks, MAX_RUNS_PER_CHANGE, REPEATED, TaskDetails, WaitingTimes};
 pub use self::table::{TaskChange, Tasks};
 pub use self::task::TaskInput;

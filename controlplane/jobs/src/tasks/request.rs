@@ -18,7 +18,7 @@ use super::rows::{Row, Rows};
 use super::table::{JobTasks, Tasks};
 use super::task::{Fields, Millis, Stage, Task, millis, millis_not_before, pack_pairs};
 use crate::shares;
-use crate::state::RunId;
+use crate::state::{RunId, WorkerId};
 
 /// Maximum number of tasks in one request.
 pub const MAX_TASKS_PER_REQUEST: usize = 1_000;
@@ -28,6 +28,8 @@ pub const MAX_TASK_REQUEST_BYTES: usize = 4 << 20;
 pub const MAX_ID_BYTES: usize = 255;
 const MAX_HEADER_BYTES: usize = 8 << 10;
 const MAX_PRIORITY: u16 = 1_000;
+/// The approximate disk space of a task besides its data.
+const ROW_BYTES: usize = 64;
 
 /// A task that an application hands over.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, schemars::JsonSchema)]
@@ -131,6 +133,10 @@ pub enum TaskError {
     TableFull { used: Usage, max: Usage },
     #[error("the scheduler's node has no memory left; `corelane status --budgets` shows its use")]
     OutOfMemory,
+    #[error(
+        "the disk of {node} has no room beyond {used}; `corelane status --budgets` shows its use"
+    )]
+    OutOfDisk { node: WorkerId, used: Usage },
     #[error("run {} was a task that is deleted, with its body; enqueue it again with a new ID, or free its ID with `corelane job purge JOB ID`", .0.0)]
     Deleted(RunId),
     #[error("{job} has no task '{}'", name.escape_debug())]
@@ -148,7 +154,10 @@ impl TaskError {
             Self::NotFound { .. } => 404,
             Self::TooManyInRequest | Self::Invalid(_, InvalidTask::BodyTooLarge(_)) => 413,
             Self::Invalid(..) => 400,
-            Self::JobFull { .. } | Self::TableFull { .. } | Self::OutOfMemory => 429,
+            Self::JobFull { .. }
+            | Self::TableFull { .. }
+            | Self::OutOfMemory
+            | Self::OutOfDisk { .. } => 429,
         }
     }
 }
@@ -212,6 +221,11 @@ impl Usage {
     /// The approximate memory of the tasks, with their records.
     pub(crate) fn memory(self) -> usize {
         self.bytes + self.tasks * RECORD_BYTES
+    }
+
+    /// The approximate size of the tasks in a snapshot.
+    pub(crate) fn disk_bytes(self) -> u64 {
+        (self.bytes + self.tasks * ROW_BYTES) as u64
     }
 
     /// Whether three quarters of a limit are used.
@@ -302,6 +316,8 @@ pub(crate) struct Admission {
     pub(crate) runs: Vec<RunId>,
     /// The tasks whose IDs are not known yet.
     pub(crate) rows: Option<Rows>,
+    /// The size of those tasks.
+    pub(crate) added: Usage,
 }
 
 impl Admission {
@@ -349,13 +365,10 @@ impl Admission {
         }
         let (used, max) =
             (table.of(job).map(JobTasks::usage).unwrap_or_default(), Usage::max_of(spec));
-        let count_refusal = || {
-            let largest = table.jobs().max_by_key(|(_, tasks)| tasks.usage().memory());
-            TASK_MEMORY.count_refusal(largest.map(|(name, _)| name));
-        };
+        let count_refusal = || TASK_MEMORY.count_refusal(table.largest_job());
 
         match () {
-            () if rows.is_empty() => Ok(Self { runs, rows: None }),
+            () if rows.is_empty() => Ok(Self { runs, rows: None, added }),
             () if TASK_MEMORY.is_exhausted() => {
                 count_refusal();
                 Err(TaskError::OutOfMemory)
@@ -371,7 +384,9 @@ impl Admission {
                 count_refusal();
                 Err(TaskError::TableFull { used: table.usage(), max: Usage::table_max_for(spec) })
             }
-            () => Ok(Self { runs, rows: Rows::encode(job, &mut rows.into_iter(), usize::MAX) }),
+            () => {
+                Ok(Self { runs, rows: Rows::encode(job, &mut rows.into_iter(), usize::MAX), added })
+            }
         }
     }
 }

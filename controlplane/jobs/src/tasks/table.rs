@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::backup::RestoreProgress;
-use super::ids::{RETENTION_MS, TaskIds, id_key};
+use super::ids::{TaskIds, id_key};
 use super::outcomes::Outcome;
 use super::request::Usage;
 use super::rows::{Row, Rows};
@@ -22,8 +22,8 @@ use crate::state::{Ending, Phase, Run, RunId, instant};
 
 /// Maximum number of tasks or IDs that one change repeats or deletes. Applying it blocks Raft.
 pub(crate) const MAX_RUNS_PER_CHANGE: usize = 10_000;
-/// How long a failed task is kept.
-const FAILED_RETENTION_MS: Millis = 7 * 24 * 3_600 * 1_000;
+/// The status message of a task that a user has made due.
+pub(crate) const REPEATED: &str = "asked for once more";
 
 /// A stored change of the tasks. Requires all nodes to have feature level 5. The `End` of a run
 /// that succeeds or is cancelled also deletes its task.
@@ -59,6 +59,15 @@ pub(crate) struct NextTask {
     pub(crate) run: RunId,
     pub(crate) due: Timestamp,
     pub(crate) priority: Priority,
+}
+
+/// The times of a waiting task.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct WaitingTimes {
+    pub(crate) created: Timestamp,
+    pub(crate) due: Timestamp,
+    /// Whether `due` comes from the task's `at` or `delay`.
+    pub(crate) is_users_choice: bool,
 }
 
 /// The data of a task that its run lacks.
@@ -142,9 +151,33 @@ impl JobTasks {
         Some(TaskDetails { has_id: !id.is_empty(), priority, body, packed_headers: headers })
     }
 
-    /// The failed tasks, the oldest first, each with the end of its retention.
-    pub(crate) fn failed(&self) -> impl Iterator<Item = (RunId, Timestamp)> {
-        self.failed.iter().map(|((at, run), ())| (*run, timestamp(at + FAILED_RETENTION_MS)))
+    /// The tasks that have failed at `first` or later, in that order, each with the time of its end.
+    pub(crate) fn failed_from(&self, first: Timestamp) -> impl Iterator<Item = (RunId, Timestamp)> {
+        let failed = self.failed.iter_from(&(millis(first), RunId(0)));
+        failed.map(|((at, run), ())| (*run, timestamp(*at)))
+    }
+
+    fn failed(&self) -> impl Iterator<Item = (RunId, Timestamp)> {
+        self.failed_from(Timestamp::MIN)
+    }
+
+    /// The tasks from the number `first` on, each with its times if it waits in the table.
+    pub(crate) fn times_from(
+        &self,
+        first: RunId,
+    ) -> impl Iterator<Item = (RunId, Option<WaitingTimes>)> {
+        self.all.iter_from(&first).map(|(run, task)| {
+            let position = task.position().filter(|(_, ending)| ending.is_none());
+            let times = position.map(|(due, _)| {
+                let Fields { created, delay, .. } = task.fields();
+                WaitingTimes {
+                    created: timestamp(created),
+                    due: timestamp(due),
+                    is_users_choice: delay > 0 && due == created + delay,
+                }
+            });
+            (*run, times)
+        })
     }
 
     /// The first waiting task of each priority, the highest priority first.
@@ -223,6 +256,11 @@ impl Tasks {
     /// The jobs that have tasks.
     pub(crate) fn jobs(&self) -> impl Iterator<Item = (&JobName, &JobTasks)> {
         self.by_job.iter()
+    }
+
+    /// The job whose tasks take the most space.
+    pub(crate) fn largest_job(&self) -> Option<&JobName> {
+        self.jobs().max_by_key(|(_, tasks)| tasks.usage().memory()).map(|(job, _)| job)
     }
 
     /// The number of the task with this ID, which may have finished.
@@ -308,10 +346,15 @@ impl Tasks {
         Duration::from_millis(self.ids.window(millis(now)))
     }
 
-    /// The time at which the oldest remembered ID or outcome is forgotten.
-    pub(crate) fn next_id_expiry(&self) -> Option<Timestamp> {
+    /// The earliest end among the tasks whose ID or outcome is remembered.
+    pub(crate) fn oldest_remembered(&self) -> Option<Timestamp> {
         let oldest = self.ids.oldest().into_iter().chain(self.ids.outcomes.oldest_without_id());
-        oldest.min().map(|at| timestamp(at + RETENTION_MS))
+        oldest.min().map(timestamp)
+    }
+
+    /// When the task with this ID has ended, if only its outcome is left.
+    pub(crate) fn end_of(&self, job: &str, id: &str) -> Option<Timestamp> {
+        Some(timestamp(self.outcome(self.run_with_id(job, id)?)?.ended))
     }
 
     /// Returns the highest number among the rows.
@@ -361,7 +404,7 @@ impl Tasks {
 
     pub(crate) fn repeat(&mut self, job: &JobName, id: RunId, at: Timestamp) {
         let Some(run) = self.parked_of(job, id) else { return };
-        let (phase, detail) = (Phase::Waiting(timestamp(millis(at))), "asked for once more".into());
+        let (phase, detail) = (Phase::Waiting(timestamp(millis(at))), REPEATED.into());
         self.park(id, &Run { phase, failures: 0, wait: None, is_demoted: false, detail, ..run });
     }
 

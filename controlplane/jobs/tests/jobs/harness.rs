@@ -102,6 +102,14 @@ impl Harness {
         self.running.iter().map(|launch| &*launch.spec.name).collect::<Vec<_>>().join(" ")
     }
 
+    /// Steps the clock without any time passing.
+    pub(super) fn step_clock(&mut self, seconds: i64) -> String {
+        let before = self.now;
+        self.now += SignedDuration::from_secs(seconds);
+        self.scheduler.note_clock_step(before, self.now);
+        self.after(0)
+    }
+
     /// The outcome and the status message of a job's newest run. For an active run, the message
     /// says why it waits.
     pub(super) fn newest(&self, job: &str) -> (Option<Ending>, String) {

@@ -4,6 +4,7 @@
 
 mod absent;
 mod alerts;
+mod clock_steps;
 mod concurrency;
 mod crashes;
 mod decisions;

@@ -77,3 +77,14 @@ fn values_are_stored_only_for_a_graph() {
         assert_eq!(result.expect("a result").values.len(), stored, "{job}");
     }
 }
+
+/// Never edit this record. Release 0.5.0 reads it as the cancellation of a run that does not exist.
+#[test]
+fn the_stored_uptime_keeps_its_form() {
+    let line = r#"{"cancel":[0,"{\"periods\":[{\"start\":1000,\"end\":61000,\"downtime\":0}]}"]}"#;
+    let mut state = State::default();
+    state.apply(serde_json::from_str(line).expect("a change"));
+
+    let mut stored = state.snapshot().map(|change| serde_json::to_string(&change).expect("JSON"));
+    assert!(stored.any(|stored| stored == line));
+}

@@ -88,6 +88,16 @@ pub(super) fn problems(subject: &str, health: &NodeHealth, now: u64) -> Vec<Prob
         (kinds::JOB_HOLDS_SLOTS, "holds the slots", &health.jobs.stuck),
         (kinds::JOB_RUNS_DROPPED, "has dropped runs", &health.jobs.dropped),
         (kinds::JOB_BLOCKED, "cannot start", &health.jobs.blocked),
+        (
+            kinds::JOB_SCHEDULE_HELD,
+            "is held, since the clock was set back",
+            &health.jobs.held_schedules,
+        ),
+        (
+            kinds::JOB_TASKS_HELD,
+            "has tasks from before the clock was set back",
+            &health.jobs.held_tasks,
+        ),
         (kinds::JOB_ABSENT, "is not in the configuration", &health.jobs.absent),
     ];
     for (kind, state, jobs) in jobs {

@@ -14,7 +14,7 @@ const INTERVAL: SignedDuration = SignedDuration::from_secs(5);
 const HOUR: SignedDuration = SignedDuration::from_hours(1);
 
 /// The fencing tokens of each run's attempts, by scheduled time.
-type Runs = BTreeMap<Timestamp, Vec<u64>>;
+pub(super) type Runs = BTreeMap<Timestamp, Vec<u64>>;
 
 impl Cluster {
     /// Adds the test's default scheduled job, `JOB`, and waits for its first run.
@@ -35,7 +35,7 @@ impl Cluster {
         eventually("a run starts", SOON, || !self.runs_of(job).is_empty());
     }
 
-    fn runs(&self) -> Runs {
+    pub(super) fn runs(&self) -> Runs {
         self.runs_of(JOB)
     }
 
@@ -50,7 +50,7 @@ impl Cluster {
     }
 
     /// Returns the index of the node that currently runs the job scheduler.
-    fn scheduler(&self) -> usize {
+    pub(super) fn scheduler(&self) -> usize {
         let schedules = |n: &usize| self.on(*n, |node| node.metric("corelane_jobs")) > 0.0;
         let mut scheduler = None;
         eventually("one schedules", SOON, || {

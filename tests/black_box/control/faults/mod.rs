@@ -4,6 +4,7 @@
 //! Acknowledged writes must survive in one order, watchers must miss nothing, and jobs must run
 //! when due. Each fault is confirmed to have taken effect, so a run without it fails.
 
+mod clock_steps;
 mod due_runs;
 mod history;
 mod light_workers;
@@ -54,17 +55,19 @@ enum Fault {
     CutOff,
     Mute,
     Clock,
+    ClockSteps,
     DiskFull,
     Members,
     LightWorkers,
 }
 
-const FAULTS: [Fault; 8] = [
+const FAULTS: [Fault; 9] = [
     Fault::KillLeader,
     Fault::Pause,
     Fault::CutOff,
     Fault::Mute,
     Fault::Clock,
+    Fault::ClockSteps,
     Fault::DiskFull,
     Fault::Members,
     Fault::LightWorkers,
@@ -249,6 +252,7 @@ impl Cluster {
                 self.set_clocks(history);
                 self.set_clock_of_scheduler();
             }
+            Fault::ClockSteps => self.step_clocks(history),
             Fault::DiskFull => self.fill_disk(history),
             Fault::Members => self.change_members(history),
             Fault::LightWorkers => self.lose_light_workers(history),
