@@ -1,7 +1,9 @@
 //! Tests of the job scheduler.
 
+mod clock_steps;
 pub(crate) mod cluster;
 mod containers;
+mod drain_timeout;
 mod full_disk;
 mod generated_clients;
 mod light_workers;
