@@ -6,10 +6,10 @@ use credentials::{AuthInputs, Credentials, TokenError, TokenVerifier};
 use http_codec::write::is_same_name;
 use routing::config::auth::{Auth, Issuer};
 use routing::config::declaration::Action;
-use routing::config::filters::{Filter, Filters};
+use routing::config::filters::Filters;
 use routing::config::input::Key;
 use routing::config::limits::Condition;
-use routing::config::template::{Part, Variable};
+use routing::config::template::Variable;
 use routing::config::{BackendId, CompiledConfig, KeyPart, RuleView};
 
 use super::Rejection;
@@ -196,7 +196,7 @@ impl AuthPlan {
     }
 }
 
-/// The claims that a rule's AccessPolicies, limits and header templates name.
+/// The claims that a rule's AccessPolicies, limits and filters name. Those of scripts are not known.
 fn used_claims(filters: &Filters, config: &CompiledConfig, rule: RuleView<'_>) -> Vec<String> {
     let rules = filters.access.iter().flat_map(|access| &access.rules);
     let mut names: Vec<_> = rules.flat_map(|it| &it.claims).map(|(name, _)| name.clone()).collect();
@@ -210,13 +210,11 @@ fn used_claims(filters: &Filters, config: &CompiledConfig, rule: RuleView<'_>) -
             _ => None,
         }));
     }
-    for filter in filters.all() {
-        let Filter::HeaderTemplate(headers) = filter else { continue };
-        let parts = headers.request.iter().chain(&headers.response).flat_map(|(_, it)| &it.0);
-        names.extend(parts.filter_map(|part| match part {
-            Part::Variable(Variable::Claim(name)) => Some(name.clone()),
-            _ => None,
-        }));
-    }
+
+    let variables = filters.declarations().flat_map(|declaration| declaration.reads);
+    names.extend(variables.filter_map(|variable| match variable {
+        Variable::Claim(name) => Some(name),
+        _ => None,
+    }));
     names
 }
