@@ -114,7 +114,7 @@ impl Exchange {
     fn edit_headers(&self, fields: &mut Fields, bytes: &[u8], is_traced: bool, text: &mut Vec<u8>) {
         if let Some(filters) = &self.routing.filters {
             let FilterState { request: edits, cache, .. } = &filters.state;
-            edits.headers.omit(fields, bytes);
+            edits.omit_headers(fields, bytes);
             cache.edit_request(fields, text);
             text.extend_from_slice(edits.headers.added());
         }

@@ -124,7 +124,7 @@ impl<'a> BackendRequest<'a> {
 
     /// Whether a filter has removed or replaced the client's header with this name.
     pub(super) fn lacks_client_header(self, name: &[u8]) -> bool {
-        self.edits.headers.removes(name)
+        self.edits.removes_header(name)
     }
 
     /// All headers, except for those that the proxy generates.

@@ -1,6 +1,8 @@
 //! The changes that filters have made to a message. They are applied when its head is written.
 
 use http_codec::Fields;
+use http_codec::write::is_same_name;
+use routing::config::is_framing_header;
 
 /// Request headers that the proxy generates, and that a filter may replace or remove.
 const GENERATED: [&str; 7] = [
@@ -26,6 +28,8 @@ pub(crate) struct HeaderEdits {
 #[derive(Debug, Default)]
 pub(crate) struct RequestEdits {
     pub(crate) headers: HeaderEdits,
+    /// Whether all headers of the client with an underscore in their name are removed.
+    pub(super) drops_underscores: bool,
     /// The new `Host`. Empty if it is unchanged.
     pub(crate) authority: Vec<u8>,
     /// The new path with its query. Empty if both are unchanged.
@@ -181,8 +185,36 @@ pub(crate) fn remove_lines(
 }
 
 impl RequestEdits {
+    /// Whether the backend does not get the client's header with this name. A header that a filter
+    /// sets or removes takes its twins along: CGI-style backends read `X_User` as `X-User`.
+    pub(crate) fn removes_header(&self, name: &[u8]) -> bool {
+        let is_removed = |removed: &[u8]| {
+            is_same_name(removed, name)
+                && (removed.eq_ignore_ascii_case(name)
+                    || !str::from_utf8(name).is_ok_and(is_framing_header))
+        };
+
+        self.drops_underscores && name.contains(&b'_')
+            || self.headers.removed_names().any(is_removed)
+    }
+
+    /// Excludes the client's headers that filters have set or removed from forwarding.
+    #[inline]
+    pub(crate) fn omit_headers(&self, fields: &mut Fields, bytes: &[u8]) {
+        if self.drops_underscores {
+            fields.omit_where(bytes, |name| name.contains(&b'_'));
+        }
+
+        for removed in self.headers.removed_names() {
+            fields.omit_where(bytes, |name| {
+                is_same_name(removed, name) && self.removes_header(name)
+            });
+        }
+    }
+
     pub(super) fn clear(&mut self) {
         self.headers.clear();
+        self.drops_underscores = false;
         self.authority.clear();
         self.target.clear();
         self.added_query.clear();

@@ -97,10 +97,7 @@ impl HeaderTemplate {
 /// Removes request headers whose names contain an underscore, which CGI-style backends treat as a
 /// dash.
 pub(super) fn drop_underscores(cx: &mut RequestContext<'_>) -> Verdict {
-    let names = cx.request.fields.iter().map(|field| field.name.of(cx.request.bytes));
-    for name in names.filter(|name| name.contains(&b'_')) {
-        cx.state.request.headers.remove_original(std::str::from_utf8(name).unwrap_or_default());
-    }
+    cx.state.request.drops_underscores = true;
     Verdict::Continue
 }
 

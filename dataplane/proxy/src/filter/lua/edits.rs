@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use base::time::Now;
-use http_codec::write::is_same_name;
 use routing::config::template::Variable;
 use routing::identity::Pairs;
 
@@ -334,24 +333,10 @@ impl RequestHost<'_> {
     fn change_header(&mut self, name: &[u8], value: Option<&[u8]>) -> Result<(), CallError> {
         let header = self.edits.budget.header(name, value)?;
         self.edits.headers.change(header);
-        self.remove_twins(name);
 
         // No value has a line feed.
         self.scripts.extend_cache_key(name, header.value.unwrap_or(b"\n"));
         Ok(())
-    }
-
-    /// Removes the client's headers that CGI-style backends take for `name`, such as `X_User` for
-    /// `X-User`.
-    fn remove_twins(&mut self, name: &[u8]) {
-        let ClientRequest { fields, bytes, .. } = self.request;
-        let names = fields.iter().map(|field| field.name.of(bytes));
-
-        for twin in names.filter(|other| is_same_name(other, name)) {
-            if !self.edits.headers.removes(twin) {
-                self.edits.headers.remove_original(str::from_utf8(twin).unwrap_or_default());
-            }
-        }
     }
 
     fn set_path(&mut self, path: &[u8]) -> Result<(), CallError> {
