@@ -87,6 +87,7 @@ functions! {
     ResponseAddHeader "res.add_header" 2,
     ResponseRemoveHeader "res.remove_header" 1,
     Time "os.time" 0,
+    SignedText "hash.signed_text" 2,
 }
 
 /// Why a script has returned control to the proxy.

@@ -14,7 +14,7 @@ use super::log::LogBudget;
 use super::replay::{CallLog, LogAccess, Replayed};
 use super::runtime::VariableNames;
 use super::state::RequestScripts;
-use super::{COOKIE_VARIABLE, Lua};
+use super::{COOKIE_VARIABLE, EXACT_PATH, Lua};
 use crate::body_stream::Source;
 use crate::cache::Lines;
 use crate::error::ProxyError;
@@ -75,6 +75,8 @@ pub(super) struct ScriptEdits {
 /// The functions of a request script.
 pub(super) struct RequestHost<'a> {
     pub(super) request: ClientRequest<'a>,
+    /// The value of `path.exact`: the path of the real run, also in a trial run.
+    pub(super) exact_path: &'a [u8],
     /// The body, if the filter has `readBody`.
     pub(super) body: Option<&'a [u8]>,
     pub(super) scripts: &'a RequestScripts,
@@ -236,6 +238,7 @@ impl Host for RequestHost<'_> {
                 arguments.none()?;
                 return Ok(Returned::Integer(self.log.time(self.now.unix_seconds() as i64)));
             }
+            ScriptFunction::SignedText => return self.signed_text(arguments, text),
             ScriptFunction::SetHeader => {
                 let (name, value) = arguments.name_and_value()?;
                 self.change_header(name, value)?;
@@ -302,6 +305,11 @@ pub(super) fn read_for_script(
 
 impl RequestHost<'_> {
     fn get(&mut self, name: &[u8], text: &mut Vec<u8>) -> Result<Returned, CallError> {
+        if name == EXACT_PATH.as_bytes() {
+            text.extend_from_slice(self.exact_path);
+            return Ok(Returned::Text);
+        }
+
         let variable = self.variables.get(name)?;
         let exists = read_for_script(variable, &self.request, text);
 
@@ -310,6 +318,27 @@ impl RequestHost<'_> {
         self.edits.reads.uri |= *variable == Variable::RequestUri;
 
         Ok(if exists { Returned::Text } else { Returned::Nil })
+    }
+
+    /// Precedes `hash.hmac_sha256`. Returns the text that a trial run signs in place of its own.
+    fn signed_text(
+        &mut self,
+        arguments: Arguments<'_>,
+        original: &mut Vec<u8>,
+    ) -> Result<Returned, CallError> {
+        let (key, text) = arguments.name_and_value()?;
+        let text = text.ok_or(CallError::Arity)?;
+
+        match &mut self.log {
+            LogAccess::Record(log) => log.signatures.record(key, text),
+            LogAccess::Replay(log, _) => {
+                if let Some(first) = log.signatures.original(key, text, &self.request) {
+                    original.extend_from_slice(first);
+                    return Ok(Returned::Text);
+                }
+            }
+        }
+        Ok(Returned::Nil)
     }
 
     /// Implements `req.headers`, with the lines that `req.get` finds.

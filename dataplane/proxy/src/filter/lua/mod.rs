@@ -20,6 +20,7 @@ mod replay;
 mod request;
 mod response;
 mod runtime;
+mod signatures;
 mod state;
 mod trial;
 
@@ -42,6 +43,8 @@ pub(crate) use trial::GuardId;
 
 /// The variable under which the cookies of a request are saved for a response script.
 const COOKIE_VARIABLE: &str = "header:Cookie";
+/// The variable of scripts that equals `path`, but keeps its value in a second run.
+const EXACT_PATH: &str = "path.exact";
 
 /// The scripts of one Lua filter.
 #[derive(Debug)]
@@ -179,7 +182,7 @@ fn named_variables(script: &str) -> Vec<(String, Variable)> {
     names.sort_unstable();
     names.dedup();
 
-    let variables =
-        names.into_iter().filter_map(|name| Some((name.into(), Variable::named(name)?)));
+    let variable = |name| Variable::named(if name == EXACT_PATH { "path" } else { name });
+    let variables = names.into_iter().filter_map(|name| Some((name.into(), variable(name)?)));
     variables.filter(|(_, variable)| !matches!(variable, Variable::Var(_))).collect()
 }

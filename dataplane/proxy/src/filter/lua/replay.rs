@@ -4,6 +4,7 @@
 use routing::identity::Pairs;
 
 use super::calls::Arguments;
+use super::signatures::Signatures;
 use crate::scripting::CommandKind;
 
 /// Maximum size of one run's log. A request keeps it until its end, so this is far less than the
@@ -12,7 +13,7 @@ const MAX_LOG_BYTES: usize = 128 << 10;
 /// Size of a log above which its buffers are not kept for another run.
 const KEPT_BYTES: usize = 4 << 10;
 
-/// The commands of one run with their replies, and its results of `os.time`.
+/// The commands of one run with their replies, its results of `os.time`, and its signatures.
 #[derive(Debug, Default)]
 pub(super) struct CallLog {
     pub(super) is_recording: bool,
@@ -23,6 +24,7 @@ pub(super) struct CallLog {
     /// Each command in the encoding of `pending`, and its reply.
     commands: Pairs,
     times: Vec<i64>,
+    pub(super) signatures: Signatures,
 }
 
 /// How closely the command of a trial run must match the recorded one to get its reply.
@@ -68,7 +70,7 @@ pub(super) enum LogAccess<'a> {
 
 impl CallLog {
     pub(super) fn clear(&mut self) {
-        if self.bytes() > KEPT_BYTES {
+        if self.bytes() + self.signatures.bytes() > KEPT_BYTES {
             *self = Self::default();
         }
 
@@ -77,6 +79,7 @@ impl CallLog {
         self.pending.clear();
         self.commands.clear();
         self.times.clear();
+        self.signatures.clear();
     }
 
     pub(super) fn record_command(&mut self, command: Arguments<'_>) {

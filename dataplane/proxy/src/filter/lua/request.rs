@@ -219,7 +219,10 @@ impl ScriptRuntime {
                 *stage = Stage::Queued;
                 return Poll::Pending;
             }
-            log.is_recording = filter.user.is_some() && may_need_trials(cx, filter);
+            if may_need_trials(cx, filter) {
+                log.is_recording = filter.user.is_some();
+                log.signatures.begin(&cx.client_request());
+            }
             edits.start.seed = cx.random.next();
             scripts.copy_vars(&mut edits.start.vars);
 
@@ -232,6 +235,7 @@ impl ScriptRuntime {
         let allowance = Allowance { may_pause: true, commands: filter.sender(id, *deadline) };
         let mut host = RequestHost {
             request: cx.client_request(),
+            exact_path: cx.routed.path,
             body: cx.exchange.whole_body().filter(|_| filter.reads_body),
             scripts,
             edits,

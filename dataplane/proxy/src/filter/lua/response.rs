@@ -209,6 +209,7 @@ impl Host for ResponseHost<'_, '_> {
                 arguments.none()?;
                 return Ok(Returned::Integer(self.now.unix_seconds() as i64));
             }
+            ScriptFunction::SignedText => return Ok(Returned::Nil),
             ScriptFunction::SetVar => {
                 return self.scripts.set_var(arguments).map(|()| Returned::Nil);
             }

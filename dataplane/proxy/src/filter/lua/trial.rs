@@ -197,8 +197,10 @@ impl ScriptRuntime {
         let deviation = request.scripts.map(|scripts| &scripts.deviation);
         trial.replay.deviation = deviation.and_then(Cell::get);
 
+        let first_path = &log.signatures.path[..];
         let mut host = RequestHost {
             request: ClientRequest { scripts: Some(&trial.scripts), ..request },
+            exact_path: if first_path.is_empty() { cx.routed.path } else { first_path },
             body: cx.exchange.whole_body().filter(|_| lua.reads_body),
             scripts: &trial.scripts,
             edits: &mut trial.edits,
