@@ -30,6 +30,7 @@ use routing::config::{
     BackendId, BackendView, CompiledConfig, PortId, Protocol, ProxySettings, RuleId,
 };
 use routing::route::Patterns;
+use routing::route::escaped_paths::EscapedPaths;
 
 use super::backend::endpoint_failure::{Failure, LastFailure};
 use super::backend::members::Members;
@@ -123,14 +124,19 @@ pub struct ActiveConfig {
     pub(super) rule_plans: Vec<RulePlan>,
     /// Whether any rule has an AccessPolicy or an AuthPolicy, or is internal.
     pub(super) has_access_policies: bool,
-    /// Whether any rule has a filter that can deny requests.
+    /// Whether any rule may refuse requests itself, because it has request filters or no backend.
     pub(super) has_guards: bool,
+    /// Whether any rule has a request script, or a missing filter that may be one.
+    pub(super) has_request_scripts: bool,
+    pub(super) escaped_paths: EscapedPaths,
     /// Whether any rule has `decodePath`.
     pub(super) has_path_decoding: bool,
     /// Whether the node has `--preserve-path`.
     pub(super) preserves_all_paths: bool,
     /// Whether any rule has `visibility: Named`.
     pub(super) has_named_rules: bool,
+    /// The distinct keys of the named rules.
+    pub(super) named_rule_keys: Vec<Vec<u8>>,
     /// Whether any rule has a Cache filter.
     pub(super) has_caches: bool,
     pub(super) patterns: Patterns,

@@ -79,7 +79,7 @@ impl ActiveConfig {
         }
         let Some(rule) = rule_of(out) else { return Ok(PathForm::Normal) };
         let needs_other_auth = |plain: RuleId| {
-            self.auth(plain).is_some_and(|it| it.first_missing_in(self.auth(rule), false).is_some())
+            self.auth(plain).is_some_and(|it| it.missing_in(self.auth(rule), false).count() > 0)
                 && self.share_backend(rule, plain)
         };
         Ok(match decoding(rule) {

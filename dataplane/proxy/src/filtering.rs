@@ -21,6 +21,7 @@ use super::filter::{
 use super::grpc::GrpcStatus;
 use super::phases::{Resume, Stop};
 use super::policy::access::AccessCheck;
+use super::policy::dry_run::{Delivery, FilterId};
 use super::policy::limit_keys::balancing_key;
 use super::reroute::{ACCEL_REDIRECT, FinalResponse};
 use super::rule_phases::PhaseContext;
@@ -32,6 +33,17 @@ const SWEEP_INTERVAL: Nanos = Nanos::SECOND;
 /// Maximum number of per-request filter states ([`Filtering`]) that are pooled to reuse their
 /// buffers.
 const MAX_SPARE: usize = 256;
+
+/// Why the request filters have stopped without ending the request.
+pub(super) enum FilterPause {
+    /// All filters have passed.
+    Done,
+    /// A filter has rewritten the request to this path and query, which the policies must allow before
+    /// the next filter runs. The buffer goes back with [`Filtering::return_target`].
+    Rewritten(Vec<u8>),
+    /// A filter has chosen a file, and continues once the pending dry runs have passed.
+    FileChosen(Delivery),
+}
 
 /// The per-shard state of the filters.
 #[derive(Debug)]
@@ -63,17 +75,24 @@ impl FilterRuntime {
 
     /// Creates a request's filter state for the filters of its route rule, unless it already
     /// exists.
+    #[inline]
     pub(super) fn begin(&mut self, cx: &mut PhaseContext<'_>) {
+        if cx.routed.is_rerouted || cx.plan().is_some_and(|plan| plan.has_filters) {
+            self.begin_even_if_empty(cx);
+        }
+    }
+
+    /// Like [`Self::begin`], also for a rule without filters.
+    pub(super) fn begin_even_if_empty(&mut self, cx: &mut PhaseContext<'_>) {
         let (served, rule) = (cx.served, cx.routed.rule);
         let empty_plan;
         let plan = match cx.plan() {
             _ if cx.exchange.routing.filters.is_some() => return,
-            Some(plan) if plan.has_filters || cx.routed.is_rerouted => plan,
-            None if cx.routed.is_rerouted => {
+            Some(plan) => plan,
+            None => {
                 empty_plan = self.empty_plan.clone();
                 &empty_plan
             }
-            _ => return,
         };
         let mut filtering = match self.spare.pop() {
             Some(mut spare) => {
@@ -108,17 +127,17 @@ impl FilterRuntime {
         cx.exchange.routing.filters = Some(filtering);
     }
 
-    /// Runs what remains of the first `count` request filters of the request's rule and backend. If
-    /// one rewrites the request, returns the new path and query, which the policies must allow before
-    /// the next filter runs. That buffer goes back with [`Filtering::return_target`].
+    /// Runs what remains of the first `count` request filters of the request's rule and backend.
     #[inline]
     pub(super) fn run(
         &mut self,
         cx: &mut PhaseContext<'_>,
         count: usize,
-    ) -> Result<Option<Vec<u8>>, Stop> {
+    ) -> Result<FilterPause, Stop> {
         self.begin(cx);
-        let Some(mut filtering) = cx.exchange.routing.filters.take() else { return Ok(None) };
+        let Some(mut filtering) = cx.exchange.routing.filters.take() else {
+            return Ok(FilterPause::Done);
+        };
         let verdict = match filtering.plan.has_request_hooks {
             true => self.call_request_hooks(cx, &mut filtering, count),
             false => Verdict::Continue,
@@ -130,8 +149,14 @@ impl FilterRuntime {
         let exchange = &mut *cx.exchange;
         let filtering = exchange.routing.filters.insert(filtering);
         Err(match verdict {
-            Verdict::Continue | Verdict::CheckFile => return Ok(None),
-            Verdict::CheckPath => return Ok(Some(filtering.lend_target())),
+            Verdict::Continue => return Ok(FilterPause::Done),
+            Verdict::CheckPath => return Ok(FilterPause::Rewritten(filtering.lend_target())),
+            Verdict::CheckFile => {
+                // The other filter that chooses a file is FastCGI, whose backend gets the request.
+                let is_served = filtering.plan.serves_files();
+                let delivery = if is_served { Delivery::File } else { Delivery::Backend };
+                return Ok(FilterPause::FileChosen(delivery));
+            }
             Verdict::Fail(error) => Stop::Fail(error),
             Verdict::Reroute => Stop::Reroute,
             Verdict::Respond(status, body) => {
@@ -165,24 +190,44 @@ impl FilterRuntime {
         }
         let is_delayed = matches!(cx.resume, Resume::Delayed);
         let Filtering { plan, backend, passed, state, .. } = filtering;
+        state.has_pending_dry_runs = cx.exchange.holdings.dry_runs.has_pending();
+
         for filter in plan.chain(*backend).take(count).skip(*passed) {
-            let mut verdict = match filter {
+            let verdict = match filter {
                 Filter::Lua(lua) => self.run_script(cx, lua, plan, *backend, state),
                 _ => self.with_context(cx, (plan, state), is_delayed, |cx| filter.on_request(cx)),
             };
-            if let Verdict::CheckFile = verdict {
-                let access = AccessCheck::new(cx, self);
-                verdict = match access.check_file(&state.file_path, &state.request) {
-                    Ok(()) => {
-                        self.with_context(cx, (plan, state), false, |cx| filter.on_request(cx))
+
+            match verdict {
+                Verdict::Continue => {
+                    *passed += 1;
+                    continue;
+                }
+                Verdict::CheckPath | Verdict::Reroute if !state.request.target.is_empty() => {
+                    let builder = FilterId { rule: plan.key, position: *passed };
+                    let paths = cx.exchange.holdings.dry_runs.paths();
+                    paths.add_rewrite(cx.served, cx.routed.path, &mut state.request, builder);
+                }
+                Verdict::CheckFile if !state.file_path.is_empty() => {
+                    let FilterState { file_path, request, .. } = &*state;
+                    if let Err(error) = AccessCheck::new(cx).check_file(file_path, request) {
+                        return Verdict::Fail(error);
                     }
-                    Err(error) => Verdict::Fail(error),
-                };
+
+                    let paths = cx.exchange.holdings.dry_runs.paths();
+                    paths.add_file(cx.served, cx.routed.path, request, file_path);
+                }
+                // A script may be a guard, so an error before its decision counts as a denial.
+                Verdict::Fail(_) | Verdict::Script(_)
+                    if matches!(filter, Filter::Lua(_)) || filter.may_be_script() =>
+                {
+                    cx.exchange.set_policies_passed(false);
+                }
+                _ => {}
             }
-            *passed += usize::from(matches!(verdict, Verdict::Continue | Verdict::CheckPath));
-            if !matches!(verdict, Verdict::Continue) {
-                return verdict;
-            }
+
+            *passed += usize::from(matches!(verdict, Verdict::CheckPath));
+            return verdict;
         }
         Verdict::Continue
     }

@@ -20,6 +20,7 @@ use super::cache::Claim;
 use super::filter::HeldScripts;
 use super::policy::adaptive_concurrency::AdaptiveSlot;
 use super::policy::circuit_breaker::Ticket;
+use super::policy::dry_run::HeldDryRuns;
 use super::policy::ledger::LimitLedger;
 
 /// The tokens, late charges, permit and claim of one request.
@@ -34,6 +35,8 @@ pub(super) struct Holdings {
     claim: Option<Claim>,
     /// The runs of Lua filters, whose commands must not be repeated.
     pub(super) scripts: HeldScripts,
+    /// The paths that a backend or a file may get in place of the client's, and their dry runs.
+    pub(super) dry_runs: HeldDryRuns,
 }
 
 impl Holdings {
@@ -126,5 +129,6 @@ impl Holdings {
         self.release_backend();
         self.limits.settle();
         self.scripts.release();
+        self.dry_runs.release();
     }
 }

@@ -53,6 +53,7 @@ mod mirrored_requests;
 mod observe;
 mod output;
 pub mod path_policy;
+mod path_readings;
 mod peer;
 mod phases;
 mod policy;

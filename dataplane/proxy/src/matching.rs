@@ -10,6 +10,7 @@ use super::ActiveConfig;
 use super::decoded_path::PathForm;
 use super::error::ProxyError;
 use super::exchange::Exchange;
+use super::path_readings::PathMatcher;
 use super::phases::{Incoming, Routed};
 use super::reroute::Trail;
 use super::state::Scratch;
@@ -109,12 +110,14 @@ pub(super) fn admit(
 
 impl Matcher<'_> {
     /// Normalizes the path, in `buffer` if it changes, and matches the request. Returns `None` if
-    /// its listener has no routes.
+    /// its listener has no routes. `reading` receives the path, if a rule takes the request with
+    /// another reading of it.
     #[inline]
     pub(super) fn find_rule<'a>(
         mut self,
         &incoming: &Incoming<'a>,
         buffer: &'a mut Vec<u8>,
+        reading: &'a mut Option<Vec<u8>>,
     ) -> Result<Option<Routed<'a>>, ProxyError> {
         let (Incoming { peer, bytes, head, .. }, served) = (incoming, self.served);
         let received = head.target.path(bytes);
@@ -156,7 +159,7 @@ impl Matcher<'_> {
         let trail = self.exchange.trail();
         let (client_target, is_rerouted) = (trail.and_then(Trail::client_target), trail.is_some());
         let headers = Forwarded { bytes, head, fields: &self.scratch.fields, client_target };
-        let found = match trail {
+        let mut found = match trail {
             Some(trail) => trail.find_rule(served, port, &query, &headers)?,
             None => (served.find_rule(port, &query, &headers))
                 .map_err(|reason| ProxyError::of_no_route(reason, &served.config))?,
@@ -173,12 +176,7 @@ impl Matcher<'_> {
             PathForm::Decoded => false,
             PathForm::Merged => true,
         };
-        self.exchange.routing.matched = Some((served.config.generation(), found.rule));
-        self.exchange.record.set_route(served, found, (bytes, head), &mut self.scratch.text);
-        if is_path_normalized {
-            normalized.map_err(ProxyError::Malformed)?;
-        }
-        Ok(Some(Routed {
+        let mut routed = Routed {
             incoming,
             port,
             query,
@@ -186,7 +184,34 @@ impl Matcher<'_> {
             is_path_normalized,
             rule: found.rule,
             is_rerouted,
-        }))
+            is_ambiguous: false,
+            is_reading: false,
+        };
+
+        if served.has_guards {
+            let has_readings = served.has_readings(path);
+            routed.is_ambiguous = has_readings || routed.preserved_path().is_some();
+
+            let matcher = PathMatcher { served, port, request: query, headers: &headers };
+            if has_readings
+                && normalized.is_ok()
+                && let Some(taken) = matcher.taken_reading(found.rule, trail)
+            {
+                found = taken.found;
+                routed.rule = found.rule;
+                routed.path = reading.insert(taken.path);
+                routed.query.path = routed.path;
+                routed.is_path_normalized = !taken.keeps_spelling || path != received;
+                routed.is_reading = true;
+            }
+        }
+
+        self.exchange.routing.matched = Some((served.config.generation(), found.rule));
+        self.exchange.record.set_route(served, found, (bytes, head), &mut self.scratch.text);
+        if is_path_normalized {
+            normalized.map_err(ProxyError::Malformed)?;
+        }
+        Ok(Some(routed))
     }
 
     /// Chooses the form of the request's path. Unless that is the normal one, it is then in `buffer`.

@@ -9,7 +9,7 @@
 use base::time::Nanos;
 use http_codec::{Framing, Method, RequestHead};
 use routing::config::{BackendId, PortId, RuleId};
-use routing::route::{self, aliases::Alias};
+use routing::route;
 
 use super::backend::target::Target;
 use super::error::ProxyError;
@@ -44,6 +44,10 @@ pub(super) struct Routed<'a> {
     pub(super) rule: RuleId,
     /// Whether the request comes from another rule.
     pub(super) is_rerouted: bool,
+    /// Whether a backend may resolve the path to another one, which a rule may refuse.
+    pub(super) is_ambiguous: bool,
+    /// Whether the rule has taken the request with `path`, a reading of the path that was sent.
+    pub(super) is_reading: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -116,11 +120,6 @@ impl<'a> Routed<'a> {
         Some(self.forwarded_path()).filter(|path| is_gateway && *path != self.path)
     }
 
-    /// Whether a backend may resolve the path to another one.
-    fn is_path_ambiguous(&self) -> bool {
-        !Alias::of(self.path).is_empty() || self.preserved_path().is_some()
-    }
-
     /// Rejects a request whose `Content-Length` exceeds the result of `max_bytes`.
     #[inline]
     pub(super) fn check_body_length(
@@ -148,18 +147,19 @@ impl HttpProxy {
         let exchange = self.exchanges.get(incoming.id).ok_or(ProxyError::ClientGone)?;
         if exchange.routing.filters.is_none() {
             exchange.holdings.scripts.end_trials();
+            exchange.holdings.dry_runs.restart_rule();
         }
         // A reload may have removed the filter of a script that has yet to end.
         let has_script = exchange.holdings.scripts.is_active();
         let matcher = Matcher { served, exchange, scratch: &mut self.scratch, is_lenient };
-        let Some(routed) = matcher.find_rule(incoming, path)? else {
+        let mut reading = None;
+        let Some(routed) = matcher.find_rule(incoming, path, &mut reading)? else {
             return Err(self.listener_without_routes(incoming).into());
         };
         let rule = routed.rule;
         // The policies and caches of other rules concern this one, too.
         let shortcut = served.rule_plans[rule.0 as usize].shortcut.as_ref().filter(|_| {
-            let may_evade_guard = served.has_guards && routed.is_path_ambiguous();
-            !(served.has_access_policies || routed.is_rerouted || has_script || may_evade_guard)
+            !(served.has_access_policies || routed.is_rerouted || has_script || routed.is_ambiguous)
                 && (!served.has_caches || incoming.head.method == Method::Get)
         });
         if shortcut.is_some() {

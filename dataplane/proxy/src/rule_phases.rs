@@ -20,14 +20,15 @@ use super::enqueue::{self, TaskPort};
 use super::error::ProxyError;
 use super::exchange::{Exchange, Wait};
 use super::filter::FilterPlan;
-use super::filtering::FilterRuntime;
+use super::filtering::{FilterPause, FilterRuntime};
 use super::observe::request_id::Random;
 use super::phases::{Resume, Routed, Stop};
 use super::policy::access::AccessCheck;
+use super::policy::dry_run::{self, Delivery};
 use super::policy::limit_check::LimitCheck;
 use super::policy::limits::Buckets;
 use super::policy::{adaptive_concurrency, limit_headers};
-use super::reroute::Reroutes;
+use super::reroute::{Reroutes, Trail};
 use super::state::Scratch;
 use super::views::{ClientRequest, RequestTarget};
 use super::{ActiveConfig, HttpProxy};
@@ -118,17 +119,18 @@ impl RulePhases<'_> {
         self.reroutes.enter(&mut self.cx)?;
         self.auth.enter(&mut self.cx);
         if self.auth.prepare_early_checks(&mut self.cx) {
-            AccessCheck::new(&mut self.cx, self.filters)
-                .check_request(Stage::BeforeAuthentication)?;
+            AccessCheck::new(&mut self.cx).check_request(Stage::BeforeAuthentication)?;
             self.charge_limits(client_target, Stage::BeforeAuthentication)?;
         }
         self.auth.authenticate(&mut self.cx, self.filters)?;
-        AccessCheck::new(&mut self.cx, self.filters).check_request(Stage::All)?;
+        AccessCheck::new(&mut self.cx).check_request(Stage::All)?;
+        self.cx.add_readings();
         self.cache.prepare_invalidation(&mut self.cx);
         self.cx.check_body_length()?;
         self.charge_limits(client_target, Stage::All)?;
         self.run_filters()?;
         self.check_application_target()?;
+        dry_run::judge_pending(&mut self.cx, self.filters, Delivery::Backend)?;
         enqueue::admit(&self.cx)?;
         self.bodies.begin(&mut self.cx)?;
         enqueue::submit(&mut self.cx, self.tasks.as_deref_mut())?;
@@ -141,7 +143,7 @@ impl RulePhases<'_> {
     /// The phases that judge the backend's view after each rewrite, so that no rewrite leads past a
     /// policy.
     fn check_rewrite(&mut self, backend_target: RequestTarget<'_>) -> PhaseResult {
-        AccessCheck::new(&mut self.cx, self.filters).check_rewrite(backend_target.path)?;
+        AccessCheck::new(&mut self.cx).check_rewrite(backend_target.path)?;
         self.auth.check_rewrite(&mut self.cx, self.filters, backend_target)?;
         self.charge_limits(backend_target, Stage::All)
     }
@@ -170,9 +172,14 @@ impl RulePhases<'_> {
     }
 
     fn judge_application_target(&mut self, target: RequestTarget<'_>) -> PhaseResult {
-        AccessCheck::new(&mut self.cx, self.filters).check_application_path(target.path)?;
+        AccessCheck::new(&mut self.cx).check_application_path(target.path)?;
         self.auth.check_rewrite(&mut self.cx, self.filters, target)?;
-        self.charge_limits(target, Stage::All)
+        self.charge_limits(target, Stage::All)?;
+
+        let has_scripts = self.cx.plan().is_some_and(|plan| plan.has_request_scripts());
+        let paths = self.cx.exchange.holdings.dry_runs.paths();
+        paths.add_application_path(self.cx.served, self.cx.routed.path, target.path, has_scripts);
+        Ok(())
     }
 
     /// Takes the request through all phases of its rule, and returns its endpoint.
@@ -256,15 +263,26 @@ impl RulePhases<'_> {
             self.filters.begin(&mut self.cx);
             self.bodies.begin(&mut self.cx)?;
         }
-        while let Some(target) = self.filters.run(&mut self.cx, count)? {
-            let result = self.check_rewrite(RequestTarget::parse(&target));
-            self.cx.exchange.set_policies_passed(result.is_ok());
-            if let Some(filtering) = &mut self.cx.exchange.routing.filters {
-                filtering.return_target(target, result.is_ok());
-            }
-            result?;
+        if let Some(delivery) = self.cx.exchange.holdings.dry_runs.interrupted_delivery() {
+            dry_run::judge_pending(&mut self.cx, self.filters, delivery)?;
         }
-        Ok(())
+
+        loop {
+            match self.filters.run(&mut self.cx, count)? {
+                FilterPause::Done => return Ok(()),
+                FilterPause::FileChosen(delivery) => {
+                    dry_run::judge_pending(&mut self.cx, self.filters, delivery)?;
+                }
+                FilterPause::Rewritten(target) => {
+                    let result = self.check_rewrite(RequestTarget::parse(&target));
+                    self.cx.exchange.set_policies_passed(result.is_ok());
+                    if let Some(filtering) = &mut self.cx.exchange.routing.filters {
+                        filtering.return_target(target, result.is_ok());
+                    }
+                    result?;
+                }
+            }
+        }
     }
 }
 
@@ -288,6 +306,16 @@ impl<'a> PhaseContext<'a> {
     /// The request as the client sent it, with the caller.
     pub(super) fn client_request(&self) -> ClientRequest<'_> {
         self.routed.client_request(self.served, &self.scratch.fields, self.exchange)
+    }
+
+    /// Schedules dry runs for the readings of the path by which the request's rule was matched.
+    #[inline]
+    fn add_readings(&mut self) {
+        let routed = self.routed;
+        if routed.is_ambiguous && !self.exchange.trail().is_some_and(Trail::is_at_named_rule) {
+            let paths = self.exchange.holdings.dry_runs.paths();
+            paths.add_readings(self.served, routed.path, routed.preserved_path());
+        }
     }
 
     #[inline]

@@ -21,6 +21,7 @@ use routing::config::limits::{Plan, refill_rate};
 use routing::config::reroute_filters::Visibility;
 use routing::config::{BackendId, BackendView, Balance, CompiledConfig, LimitId, RuleId};
 use routing::route::Patterns;
+use routing::route::escaped_paths::EscapedPaths;
 
 use super::unix_sockets::{SocketGuard, UnixSockets};
 use super::{ActiveConfig, Endpoint, EndpointState, NOT_LISTED};
@@ -34,6 +35,7 @@ use crate::backend::share::IdleCount;
 use crate::backend::target::AddressText;
 use crate::filter::{FilterPlan, PlanInputs};
 use crate::observe::request_counts::CountRegistry;
+use crate::policy::destinations::named_rule_keys;
 use crate::policy::ledger::LimitTag;
 use crate::policy::limit_headers::{self, QuotaWindow};
 use crate::policy::limit_plan::LimitPlan;
@@ -316,7 +318,11 @@ impl EndpointRegistry {
         let rule_plans = rule_plans(&config, inputs, (&members, &endpoints), &mut path_errors);
         let mut filters = rule_plans.iter().filter_map(|plan| plan.filters.as_ref());
         let has_caches = filters.clone().any(|it| it.has_cache);
-        let has_guards = filters.clone().any(|it| !it.guards.is_empty());
+        let has_guards = filters.clone().any(|it| it.has_request_hooks)
+            || (0..config.rules()).any(|n| config.rule(RuleId(n)).backends().len() == 0);
+        let has_request_scripts = filters.clone().any(|it| it.has_request_scripts());
+        let escaped_paths = EscapedPaths::of(&config);
+        let named_rule_keys = named_rule_keys(&config, &rule_plans);
         let has_path_decoding =
             filters.clone().any(|it| it.options.path_decoding != PathDecoding::Never);
         let has_named_rules = filters.clone().any(|it| it.options.visibility == Visibility::Named);
@@ -352,9 +358,12 @@ impl EndpointRegistry {
             rule_plans,
             has_access_policies,
             has_guards,
+            has_request_scripts,
+            escaped_paths,
             has_path_decoding,
             preserves_all_paths: inputs.preserves_paths,
             has_named_rules,
+            named_rule_keys,
             has_caches,
             patterns,
             rates,

@@ -31,6 +31,12 @@ impl AuthRuntime {
         if let Some(plan) = plan.filter(|plan| !plan.auth.policies.is_empty()) {
             auth.earlier = (auth.passed == plan.auth.policies.len())
                 .then(|| EarlierRule { plan: plan.clone(), has_same_url: true });
+
+            if let Some(state) =
+                exchange.routing.reroute.as_mut().filter(|_| auth.earlier.is_some())
+            {
+                state.trail.note_passed_auth(&plan.auth);
+            }
         }
         let Some(earlier) = &mut auth.earlier else { return self.end(exchange, subrequests) };
         earlier.has_same_url &= keeps_url;

@@ -128,16 +128,16 @@ impl RuleAuth {
                 && self.policies.iter().zip(&other.policies).all(is_same)
     }
 
-    /// The first AuthPolicy of this rule that is not also in `passed`, the policies of the rule
+    /// The AuthPolicies of this rule that are not also in `passed`, the policies of the rule
     /// that the request was routed by. The request could evade such a policy. Optional policies
     /// count only if they use forward authentication, and those with `clientPathOnly` not if the
     /// path `is_derived` from the client's.
-    pub(crate) fn first_missing_in(
-        &self,
-        passed: Option<&Self>,
+    pub(crate) fn missing_in<'a>(
+        &'a self,
+        passed: Option<&'a Self>,
         is_derived: bool,
-    ) -> Option<&AuthPlan> {
-        self.policies.iter().find(|AuthPlan { config, .. }| {
+    ) -> impl Iterator<Item = &'a AuthPlan> {
+        self.policies.iter().filter(move |AuthPlan { config, .. }| {
             let mut passed = passed.iter().flat_map(|it| &it.policies);
             (!config.is_optional || config.forward.is_some())
                 && !(is_derived && config.is_client_path_only)

@@ -10,6 +10,7 @@ use super::reroutes::RuleEnd;
 use super::rewrites::FilterRun;
 use crate::ProxyError;
 use crate::filter::Verdict;
+use crate::policy::dry_run::Delivery;
 
 impl Walk<'_> {
     /// Lists the rule's filters in the explanation. Returns `None` if the request passes them
@@ -58,6 +59,9 @@ impl Walk<'_> {
                     }
                 }
                 Action::ServeFiles(root) => {
+                    if let Some(end) = self.make_dry_runs(run, Delivery::File)? {
+                        return Ok(Some(end));
+                    }
                     self.history.explanation.result =
                         format!("the request is answered with a file of {root}");
                     return Ok(Some(RuleEnd::Served));
@@ -68,6 +72,9 @@ impl Walk<'_> {
             self.respond(status, &format!("from the {} filter", filter.type_name()));
             let is_served = has_body || status < 300;
             return Ok(Some(if is_served { RuleEnd::Served } else { RuleEnd::Status(status) }));
+        }
+        if let Some(end) = self.make_dry_runs(run, Delivery::Backend)? {
+            return Ok(Some(end));
         }
         if let Some(enqueue) = plan.and_then(|plan| plan.enqueue.as_ref()) {
             let signed = enqueue.settings.signature.as_ref().map(|_| ", if its signature is valid");

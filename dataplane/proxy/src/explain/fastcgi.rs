@@ -34,6 +34,8 @@ impl Walk<'_> {
                     paths.of_other_path(script, Scope::NamingPath, &mut Vec::new(), check)
                 },
             )?;
+            let paths = &mut self.history.dry_runs.paths;
+            paths.add_file(served, self.query.path, &run.state.request, script);
             self.run_filter(filter, false, run)?;
         }
 
@@ -43,6 +45,9 @@ impl Walk<'_> {
                 paths.of_application_path(target.path, &mut Vec::new(), check)
             })?;
             self.check_new_limits(run.rule, target)?;
+
+            let paths = &mut self.history.dry_runs.paths;
+            paths.add_application_path(served, self.query.path, target.path, false);
         }
 
         for (name, value) in run.state.fastcgi.parameters.iter() {

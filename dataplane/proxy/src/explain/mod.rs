@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 mod destination;
+mod dry_runs;
 mod fastcgi;
 mod limits;
 mod policies;
@@ -24,6 +25,7 @@ use self::reroutes::RuleEnd;
 use self::rewrites::FilterRun;
 use super::decoded_path::PathForm;
 use super::matching::Forwarded;
+use super::policy::dry_run::DryRuns;
 use super::reroute::Trail;
 use super::views::RequestTarget;
 use super::{ActiveConfig, ProxyError};
@@ -94,6 +96,7 @@ struct Walk<'a> {
 struct History {
     port: Option<PortId>,
     trail: Trail,
+    dry_runs: DryRuns,
     /// The limits that apply to the request so far. None of them takes tokens again.
     charged: Vec<LimitId>,
     /// The limits that wait for the request's caller.
@@ -113,7 +116,9 @@ impl ActiveConfig {
         loop {
             let (request, mut path) = (ExplainedRequest { head: &head, ..*request }, Vec::new());
             let mut decoded = Vec::new();
-            let next_head = Walk::new(self, &request, &mut path, &mut history)?.run(&mut decoded);
+            let mut reading = Vec::new();
+            let next_head =
+                Walk::new(self, &request, &mut path, &mut history)?.run(&mut decoded, &mut reading);
             let Some(next_head) = next_head else { return Ok(history.explanation) };
             head = next_head;
         }
@@ -170,10 +175,12 @@ impl<'a> Walk<'a> {
     }
 
     /// Takes the request through one rule. Returns its new head if it is routed again.
-    /// `decoded` receives the path for a rule with `decodePath`.
-    fn run(&mut self, decoded: &'a mut Vec<u8>) -> Option<Vec<u8>> {
+    /// `decoded` receives the path for a rule with `decodePath`, and `reading` that for a rule which
+    /// takes the request with another reading.
+    fn run(&mut self, decoded: &'a mut Vec<u8>, reading: &'a mut Vec<u8>) -> Option<Vec<u8>> {
         let matched = self.choose_listener().and_then(|port| {
             self.decode_path(port, decoded)?;
+            self.take_reading(port, reading);
             let rule = self.match_rule(port)?;
             self.check_unnormalized_path(port, rule)?;
             Ok((port, rule))

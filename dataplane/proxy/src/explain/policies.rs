@@ -7,7 +7,9 @@ use super::Walk;
 use crate::ProxyError;
 use crate::auth::{Attempt, AuthPlan, Method, Outcome, Rejection};
 use crate::decoded_path::PathForm;
-use crate::policy::judged_paths::{Author, GuardDecision, JudgedPath, JudgedPaths};
+use crate::matching::Forwarded;
+use crate::path_readings::PathMatcher;
+use crate::policy::judged_paths::{JudgedPath, JudgedPaths};
 
 pub(super) const DEPENDS_ON_CONSUMER: &str =
     "depends on the consumer that the service names; the rest assumes that it passes";
@@ -21,16 +23,6 @@ pub(super) enum PathSource {
     Rewrite {
         is_literal: bool,
     },
-}
-
-impl PathSource {
-    fn author(self) -> Author {
-        match self {
-            Self::Client => Author::Client,
-            Self::Application => Author::Filter,
-            Self::Rewrite { is_literal } => Author::of_rewrite(is_literal),
-        }
-    }
 }
 
 type PathCheck<'c> = dyn FnMut(JudgedPath<'_>) -> Result<(), ProxyError> + 'c;
@@ -84,6 +76,7 @@ impl Walk<'_> {
             verdict.map_err(|(_, error)| error)?;
         }
         self.history.caller = (self.identity.clone(), self.is_consumer_unknown);
+        self.history.trail.note_passed_auth(auth);
         let claims = auth.logged_claims.iter().flat_map(|name| {
             self.identity
                 .claim(name.as_bytes())
@@ -167,6 +160,9 @@ impl Walk<'_> {
         self.judge_paths((port, rule), PathSource::Client, |paths, check| {
             paths.of_request(preserved, &mut Vec::new(), check)
         })?;
+        if !self.history.trail.is_at_named_rule() {
+            self.history.dry_runs.paths.add_readings(self.served, path, preserved);
+        }
         if !self.history.trail.has_unmatched_path() {
             return Ok(());
         }
@@ -184,30 +180,24 @@ impl Walk<'_> {
         source: PathSource,
         list: impl FnOnce(&JudgedPaths<'_>, &mut PathCheck<'_>) -> Result<(), ProxyError>,
     ) -> Result<(), ProxyError> {
-        let (served, request, headers) = (self.served, self.query, self.headers());
-        let (paths, mut denial) =
-            (JudgedPaths { served, port, rule, request, headers }, String::new());
+        let headers = &self.headers();
+        let paths = &self.judged_paths(port, rule, headers);
         let is_rewritten = matches!(source, PathSource::Rewrite { .. });
-        let author = source.author();
+        let is_literal = matches!(source, PathSource::Rewrite { is_literal: true });
 
-        let mut guarded = None;
-        let result = list(&paths, &mut |judged| {
-            let evaded = served.evaded_guards(&judged, rule).next();
-            let decision = evaded.map(|_| author.guard_decision(&judged));
-            let is_hidden = author != Author::Configuration && served.hides(&judged, rule);
+        let mut denial = String::new();
+        let result = list(paths, &mut |judged| {
+            let is_hidden = !is_literal && paths.is_hidden(&judged);
+            let evades_script =
+                matches!(source, PathSource::Client) && paths.evades_script(&judged, None);
 
-            let (error, reason) = match self.denial_of(rule, judged) {
+            let (error, reason) = match self.denial_of(paths, judged) {
                 _ if is_hidden => (ProxyError::NoPath, "its rule is internal".into()),
                 Some(reason) => (ProxyError::Denied, reason),
-                None if decision == Some(GuardDecision::Deny) => {
+                None if evades_script => {
                     (ProxyError::Denied, "a filter of its rule can deny it".into())
                 }
-                None => {
-                    if decision == Some(GuardDecision::Ask) {
-                        guarded.get_or_insert_with(|| judged.path.escape_ascii().to_string());
-                    }
-                    return Ok(());
-                }
+                None => return Ok(()),
             };
             let verb = if is_rewritten && judged.path == judged.original {
                 "the path is rewritten to"
@@ -217,25 +207,30 @@ impl Walk<'_> {
             denial = format!("{verb} {}; {reason}", judged.path.escape_ascii());
             Err(error)
         });
-        if let Some(path) = guarded {
-            let text = format!(
-                "the rule of {path} would ask its scripts; the rest assumes that they accept"
-            );
-            self.step("access", text);
-        }
         result.inspect_err(|_| self.step("access", denial))
     }
 
-    /// Why the policies of a path's rule deny it to a request of the rule `own`, if they do.
-    fn denial_of(&self, own: RuleId, judged: JudgedPath<'_>) -> Option<String> {
+    pub(super) fn judged_paths<'s>(
+        &'s self,
+        port: PortId,
+        rule: RuleId,
+        headers: &'s Forwarded<'s>,
+    ) -> JudgedPaths<'s> {
+        let matcher = PathMatcher { served: self.served, port, request: self.query, headers };
+        let trail = Some(&self.history.trail).filter(|trail| trail.is_rerouted());
+
+        JudgedPaths { matcher, rule, trail }
+    }
+
+    /// Why the policies of a path's rule deny it to the request, if they do.
+    fn denial_of(&self, paths: &JudgedPaths<'_>, judged: JudgedPath<'_>) -> Option<String> {
         let plan = self.served.rule_plans[judged.rule.0 as usize].filters.as_ref()?;
         if judged.needs_authentication_of_rule()
-            && let Some(evaded) =
-                plan.auth.first_missing_in(self.served.auth(own), judged.is_derived)
+            && let Some(evaded) = paths.evaded_auth(judged.rule, judged.is_derived)
         {
             return Some(format!("AuthPolicy {} protects it", evaded.config.policy));
         }
-        let is_preflight = self.is_exempt_preflight(own);
+        let is_preflight = self.is_exempt_preflight(paths.rule);
         let applies =
             |access: &&Access| judged.concerns(access) && !(is_preflight && access.uses_identity());
         let policies = plan.access.iter().filter(applies);

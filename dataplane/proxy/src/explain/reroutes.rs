@@ -7,7 +7,6 @@ use routing::config::reroute_filters::Visibility;
 use super::Walk;
 use super::rewrites::FilterRun;
 use crate::ProxyError;
-use crate::auth::RuleAuth;
 use crate::reroute::{Payload, RoutedError};
 
 /// How the phases of a rule end, unless they fail.
@@ -97,9 +96,14 @@ impl Walk<'_> {
     }
 
     fn take_step(&mut self, rule: RuleId, cause: &str) -> Result<Vec<u8>, ProxyError> {
-        let (trail, no_auth, mut head) = (&mut self.history.trail, RuleAuth::default(), Vec::new());
-        let auth = self.served.auth(rule).unwrap_or(&no_auth);
-        trail.take_step((self.request.head, &self.head, &self.fields), auth, &mut head)?;
+        let plan = self.served.rule_plans[rule.0 as usize].filters.as_ref();
+        let plan = plan.ok_or(ProxyError::NoRerouteTarget)?;
+        let trail = &mut self.history.trail;
+
+        let mut head = Vec::new();
+        trail.take_step((self.request.head, &self.head, &self.fields), plan, &mut head)?;
+        self.history.dry_runs.paths.leave_rule(trail);
+
         let mut words = head.split(|byte| b" ?".contains(byte)).map(<[u8]>::escape_ascii);
         let (method, path) = words.next().zip(words.next()).ok_or(ProxyError::BadRewrite)?;
         let rule = trail.next_rule().map(|name| format!(" to the rule {}", name.escape_ascii()));

@@ -59,6 +59,9 @@ impl Walk<'_> {
                 }
             }
         });
+        if matches!(verdict, Verdict::CheckPath | Verdict::Reroute) {
+            self.add_rewrite(filter, run);
+        }
         match verdict {
             Verdict::CheckPath => {
                 if tests_files && let Some(path) = run.rewritten_path() {
@@ -96,7 +99,7 @@ impl Walk<'_> {
         })
     }
 
-    fn client_request(&self, rule: RuleId) -> ClientRequest<'_> {
+    pub(super) fn client_request(&self, rule: RuleId) -> ClientRequest<'_> {
         let (bytes, RequestTarget { path, query }) = (self.request.head, self.target());
         ClientRequest {
             bytes,

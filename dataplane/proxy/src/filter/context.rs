@@ -72,6 +72,8 @@ pub(crate) struct FilterState {
     /// An alternative path of the file that StaticFiles is about to serve, such as the path of a
     /// directory's index file.
     pub(crate) file_path: Vec<u8>,
+    /// Whether dry runs must pass before a file is served, even if it has no alternative path.
+    pub(crate) has_pending_dry_runs: bool,
     pub(crate) reroute: reroute::State,
     pub(crate) fastcgi: fastcgi::State,
     pub(crate) buffered: Option<BufferedBody>,
@@ -87,7 +89,7 @@ pub(crate) struct Services {
     pub(crate) encoders: EncoderPool,
     pub(super) search: SearchCache,
     /// Scratch buffers for filters. Clear them before use.
-    pub(super) scratch: [Vec<u8>; 2],
+    pub(crate) scratch: [Vec<u8>; 2],
     /// The interpreters of Lua filters, if the event loop provides any.
     pub(crate) scripts: Option<Box<ScriptRuntime>>,
 }
@@ -122,6 +124,7 @@ impl FilterState {
             cache,
             files,
             file_path: _,
+            has_pending_dry_runs,
             reroute,
             fastcgi,
             buffered,
@@ -129,6 +132,7 @@ impl FilterState {
             compression,
             scripts,
         } = self;
+        *has_pending_dry_runs = false;
         scripts.reset();
         request.clear();
         response.clear();

@@ -3,6 +3,7 @@
 use http_codec::Fields;
 use http_codec::write::is_same_name;
 use routing::config::is_framing_header;
+use routing::config::template::Template;
 
 /// Request headers that the proxy generates, and that a filter may replace or remove.
 const GENERATED: [&str; 7] = [
@@ -38,6 +39,9 @@ pub(crate) struct RequestEdits {
     pub(crate) added_query: Vec<u8>,
     /// Whether the path in `target` has no text of the client.
     pub(crate) is_literal_path: bool,
+    /// The fixed text of the rewrite that has just built `target`, such as `/.html` for
+    /// `${path}.html`. Empty if it is not known. Several forms are on separate lines.
+    pub(crate) fixed_path: Vec<u8>,
 }
 
 /// Appends a header line.
@@ -114,7 +118,7 @@ impl HeaderEdits {
     }
 
     /// Merges the header changes of a later filter into these. The later ones take precedence.
-    pub(super) fn extend(&mut self, later: &Self) {
+    pub(crate) fn extend(&mut self, later: &Self) {
         remove_lines(&mut self.added, 0, 0, |name| later.removes(name));
         self.removed.extend_from_slice(&later.removed);
         self.added.extend_from_slice(&later.added);
@@ -206,9 +210,8 @@ impl RequestEdits {
         }
 
         for removed in self.headers.removed_names() {
-            fields.omit_where(bytes, |name| {
-                is_same_name(removed, name) && self.removes_header(name)
-            });
+            fields
+                .omit_where(bytes, |name| is_same_name(removed, name) && self.removes_header(name));
         }
     }
 
@@ -219,6 +222,14 @@ impl RequestEdits {
         self.target.clear();
         self.added_query.clear();
         self.is_literal_path = false;
+        self.fixed_path.clear();
+    }
+
+    /// Records the template from which a filter has built the path in `target`.
+    pub(super) fn set_path_template(&mut self, template: &Template) {
+        self.is_literal_path = template.is_literal();
+        self.fixed_path.clear();
+        template.write_fixed_path(&mut self.fixed_path);
     }
 }
 

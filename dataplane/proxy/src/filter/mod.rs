@@ -44,9 +44,9 @@ use routing::config::filters as config;
 
 pub(super) use context::{FilterState, Origin, RequestContext, ResponseContext, Services};
 pub(super) use edits::{HeaderEdits, RequestEdits, push_line, remove_lines};
-pub(super) use lua::{CommandMatch, GuardId, HeldScripts, RequestScripts, ScriptRuntime};
+pub(super) use lua::{DryScripts, HeldScripts, RequestScripts, ScriptCase, ScriptEnd, ScriptRule};
 pub(crate) use plan::FilterPlan;
-pub(super) use plan::{Filtering, PlanInputs};
+pub(super) use plan::{Filtering, PlanInputs, RuleKey};
 pub(super) use rewrite::normal_form;
 pub(super) use static_files::{Selection, parse_range, push_content_range};
 pub(super) use template::{Syntax, read_variable, render};
@@ -94,7 +94,8 @@ pub(super) enum Verdict {
     /// allow the new path.
     CheckPath,
     /// Checks the AccessPolicies for a static file's alternative path ([`FilterState::file_path`]),
-    /// such as that of an index file, and calls the filter again if they allow it.
+    /// such as that of an index file, and makes the pending dry runs. If all pass, the filter is called
+    /// again.
     CheckFile,
     /// Routes the request again, with the path and query of the backend's view, and to the rule
     /// that [`FilterState::reroute`] names.
@@ -232,6 +233,11 @@ impl Filter {
             Self::Compression(it) => it.on_response(cx).map(BodyFilter::Compress),
             _ => None,
         }
+    }
+
+    /// Whether the filter stands in for a missing or forbidden one, which may have had a script.
+    pub(super) fn may_be_script(&self) -> bool {
+        matches!(self, Self::Invalid(ProxyError::NoFilter | ProxyError::LuaNotAllowed))
     }
 
     /// Whether the filter may change the path or the query.

@@ -1,12 +1,13 @@
 //! The filters and policies of one rule, precomputed off the shards, and a request's progress
 //! through them.
 
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::Path;
 use std::sync::Arc;
 
 use base::time::Now;
 use routing::config::access::Access;
-use routing::config::declaration::Order;
+use routing::config::declaration::{Action, Order};
 use routing::config::extension_filters::{FileAccess, RequestOptions};
 use routing::config::filters::{self as config, Filters, RuleRetry};
 use routing::config::template::Variable;
@@ -14,7 +15,7 @@ use routing::config::{BackendId, RuleView};
 
 use super::compression::Compression;
 use super::reroute::ErrorRoutes;
-use super::{BodyFilter, Filter, FilterState, GuardId, ResponseContext, faults};
+use super::{BodyFilter, Filter, FilterState, ResponseContext, faults};
 use crate::active_config::Endpoint;
 use crate::auth::RuleAuth;
 use crate::backend::members::Members;
@@ -24,11 +25,17 @@ use crate::enqueue::EnqueuePlan;
 use crate::error::ProxyError;
 use crate::files::Root;
 use crate::path_policy::PathPolicy;
+use crate::policy::destinations::Destinations;
 use crate::policy::session::{SessionKey, SessionPlan};
+
+/// Identifies a rule in all versions of the configuration, by a hash of its route and its name.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct RuleKey(u64);
 
 /// The precomputed filters and policies of one rule.
 #[derive(Debug, Default)]
 pub(crate) struct FilterPlan {
+    pub(crate) key: RuleKey,
     pub(crate) access: Vec<Access>,
     pub(crate) auth: RuleAuth,
     /// Whether the rule or one of its backends has filters, or the rule has a retry policy or
@@ -45,9 +52,10 @@ pub(crate) struct FilterPlan {
     pub(crate) filters_before_caller: usize,
     /// Whether a Lua filter has `readBody`, so that the body is read before the filters run.
     pub(crate) reads_body: bool,
-    /// The filters that can deny a request. Other rules must not be a way around them.
-    pub(crate) guards: Vec<GuardId>,
-    /// Whether a filter may derive another path from the client's, about which guards are asked.
+    pub(crate) destinations: Destinations,
+    /// Whether StaticFiles takes the place of a backend, instead of passing some requests on.
+    ends_in_files: bool,
+    /// Whether a filter may derive another path from the client's, which then gets a dry run.
     pub(super) derives_paths: bool,
     /// Whether a filter reads the variables that scripts set.
     pub(super) reads_vars: bool,
@@ -101,6 +109,14 @@ pub(crate) struct Filtering {
     pub(crate) stream: Option<BodyStream>,
 }
 
+impl RuleKey {
+    fn of(rule: RuleView<'_>) -> Self {
+        let mut hasher = DefaultHasher::new();
+        (rule.route(), rule.name()).hash(&mut hasher);
+        Self(hasher.finish())
+    }
+}
+
 impl PlanInputs<'_> {
     /// Checks that the path policy allows a file or directory that a filter names.
     pub(super) fn check_path(&mut self, path: &str) -> Result<(), ProxyError> {
@@ -130,7 +146,9 @@ impl PlanInputs<'_> {
 impl FilterPlan {
     pub(crate) fn new(filters: Filters, auth: RuleAuth, inputs: &mut PlanInputs<'_>) -> Self {
         let has_cache = filters.all().any(|filter| matches!(filter, config::Filter::Cache(_)));
-        let guards = filters.declarations().filter_map(|it| it.guard).map(GuardId::from).collect();
+        let destinations = Destinations::new(&filters, inputs.rule);
+        let ends_in_files =
+            filters.declarations().any(|it| matches!(it.action, Action::ServeFiles(_)));
         let needs_normal_path = filters.declarations().any(|it| it.needs_normal_path);
         let reads_vars = filters
             .declarations()
@@ -169,12 +187,14 @@ impl FilterPlan {
             }
         }
         let plan = Self {
+            key: RuleKey::of(inputs.rule),
             access,
             has_request_hooks: false,
             derives_paths: false,
             filters_before_caller: 0,
             has_cache,
-            guards,
+            destinations,
+            ends_in_files,
             reads_vars,
             needs_normal_path,
             reads_body: script_body.is_some(),
@@ -274,7 +294,16 @@ impl FilterPlan {
         self.all_filters().any(|filter| matches!(filter, Filter::StaticFiles(_)))
     }
 
-    fn all_filters(&self) -> impl Iterator<Item = &Filter> {
+    /// Whether a request that reaches `filter` is delivered, unless its file is missing.
+    pub(crate) fn delivers_with(&self, filter: &Filter) -> bool {
+        match filter {
+            Filter::FastCgi(_) => true,
+            Filter::StaticFiles(_) => self.ends_in_files,
+            _ => false,
+        }
+    }
+
+    pub(super) fn all_filters(&self) -> impl Iterator<Item = &Filter> {
         self.filters.iter().chain(self.backends.iter().flat_map(|backend| &backend.filters))
     }
 

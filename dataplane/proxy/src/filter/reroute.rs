@@ -105,7 +105,7 @@ fn reroute(
     }
     if let Some(path) = &target.path {
         cx.state.request.target.clone_from(text);
-        cx.state.request.is_literal_path = path.is_literal();
+        cx.state.request.set_path_template(path);
     }
     cx.state.reroute.builds_query = target.builds_query();
     cx.state.reroute.rule.extend_from_slice(target.rule.as_deref().unwrap_or_default().as_bytes());
@@ -192,7 +192,7 @@ impl TryFiles {
             }
             push_query(path, variables.request.query);
             cx.state.request.target.clone_from(path);
-            cx.state.request.is_literal_path = candidate.path.is_literal();
+            cx.state.request.set_path_template(&candidate.path);
             return Some(if self.config.reroutes { Verdict::Reroute } else { Verdict::CheckPath });
         }
         None
@@ -201,7 +201,7 @@ impl TryFiles {
 
 impl ErrorRoutes {
     /// Renders the targets now, since the caller and the head are at hand.
-    pub(super) fn prepare(&self, cx: &mut RequestContext<'_>) {
+    pub(crate) fn prepare(&self, cx: &mut RequestContext<'_>) {
         let variables = Variables { request: cx.request, auth: cx.auth, captures: None };
         let (text, lines) = (&mut cx.services.scratch[0], &mut cx.state.reroute.error_targets);
         for route in &self.0.routes {

@@ -39,6 +39,15 @@ impl UrlRewrite {
             push_query(target, query);
             edits.target.clone_from(target);
             edits.is_literal_path = matches!(change, filters::PathChange::Full(_));
+
+            edits.fixed_path.clear();
+            if let filters::PathChange::Prefix(_, prefix) = change {
+                // A guard may name the new prefix with or without its last slash.
+                let prefix = prefix.trim_end_matches('/').as_bytes();
+                for part in [prefix, b"\n", prefix, b"/"] {
+                    edits.fixed_path.extend_from_slice(part);
+                }
+            }
             return Verdict::CheckPath;
         }
         Verdict::Continue
@@ -112,8 +121,9 @@ impl RegexRewrite {
         }
         push_query(target, own_query);
         let Some(status) = config.redirect else {
-            let is_literal = config.replacement.is_literal() && matched.len() == path.len();
-            cx.state.request.is_literal_path = is_literal;
+            let replaces_whole_path = matched.len() == path.len();
+            cx.state.request.set_path_template(&config.replacement);
+            cx.state.request.is_literal_path &= replaces_whole_path;
             cx.state.request.target.clone_from(target);
             cx.state.request.added_query.extend_from_slice(added_query);
             return Verdict::CheckPath;

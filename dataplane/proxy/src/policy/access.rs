@@ -1,5 +1,5 @@
 //! The `access` phase: enforces the AccessPolicies of a request's rule, and keeps the request from
-//! evading the policies and guards of other rules.
+//! evading the policies of other rules. `dry_run` does the same for their filters.
 //!
 //! `routing::config::access` evaluates one policy, and `judged_paths` lists the paths to which the
 //! policies apply.
@@ -7,18 +7,16 @@
 #![forbid(unsafe_code)]
 
 use driver::telemetry::ProxyStats;
-use routing::config::RuleId;
 use routing::config::access::Caller;
 use routing::identity::ANONYMOUS;
 
-use super::judged_paths::{Author, GuardDecision, JudgedPath, JudgedPaths, Scope};
-use crate::ActiveConfig;
+use super::judged_paths::{JudgedPath, JudgedPaths, Scope};
 use crate::auth::Authentication;
 use crate::error::ProxyError;
 use crate::exchange::Exchange;
-use crate::filter::{CommandMatch, GuardId, RequestEdits, ScriptRuntime};
-use crate::filtering::FilterRuntime;
+use crate::filter::RequestEdits;
 use crate::matching::Forwarded;
+use crate::path_readings::PathMatcher;
 use crate::phases::{Incoming, Routed};
 use crate::reroute::Trail;
 use crate::rule_phases::{PhaseContext, Stage};
@@ -29,53 +27,46 @@ const LOG_TARGET: &str = "dataplane::proxy::access";
 /// The AccessPolicies of a configuration, applied to one request.
 pub(crate) struct AccessCheck<'c, 'a> {
     cx: &'c mut PhaseContext<'a>,
-    scripts: Option<&'c mut ScriptRuntime>,
-    /// Which commands of a guard get the replies of its run for the client's path.
-    matching: CommandMatch,
-}
-
-/// A path that a guard of another rule has yet to allow.
-struct GuardedPath {
-    rule: RuleId,
-    guard: GuardId,
-    path: Vec<u8>,
 }
 
 /// Applies the policies of one rule to one path.
 struct Enforcer<'a> {
-    served: &'a ActiveConfig,
+    paths: &'a JudgedPaths<'a>,
     routed: &'a Routed<'a>,
     exchange: &'a mut Exchange,
     stats: &'a ProxyStats,
     stage: Stage,
     /// Whether the path may belong to an internal rule, because the client has not chosen it.
     may_be_internal: bool,
-    author: Author,
-    guarded: Vec<GuardedPath>,
 }
 
 impl<'c, 'a> AccessCheck<'c, 'a> {
     #[inline]
-    pub(crate) fn new(cx: &'c mut PhaseContext<'a>, filters: &'c mut FilterRuntime) -> Self {
-        Self {
-            cx,
-            scripts: filters.services.scripts.as_deref_mut(),
-            matching: CommandMatch::Strict,
-        }
+    pub(crate) fn new(cx: &'c mut PhaseContext<'a>) -> Self {
+        Self { cx }
     }
 
     /// Rejects a request if a policy denies the path in the client's view.
     #[inline]
     pub(crate) fn check_request(self, stage: Stage) -> Result<(), ProxyError> {
-        let unmatched = self.cx.exchange.trail().filter(|trail| trail.has_unmatched_path());
-        let is_unmatched_literal = unmatched.map(Trail::is_path_literal);
+        let routed = self.cx.routed;
+        let has_scripts_to_evade = routed.is_ambiguous && self.cx.served.has_request_scripts;
+        if !self.cx.served.has_access_policies && !has_scripts_to_evade {
+            return Ok(());
+        }
+
         self.judge(stage, |paths, alias, enforcer| {
-            let routed = enforcer.routed;
-            enforcer.author = Author::Client;
-            paths.of_request(routed.preserved_path(), alias, |path| enforcer.enforce(path))?;
-            if let Some(is_literal) = is_unmatched_literal.filter(|_| stage == Stage::All) {
-                enforcer.may_be_internal = is_literal;
-                enforcer.author = Author::of_rewrite(is_literal);
+            paths.of_request(routed.preserved_path(), alias, |judged| {
+                enforcer.enforce(judged)?;
+
+                let scripts = enforcer.exchange.holdings.scripts.get();
+                let is_evading = stage == Stage::All && paths.evades_script(&judged, scripts);
+                if is_evading { Err(ProxyError::Denied) } else { Ok(()) }
+            })?;
+
+            let unmatched = paths.trail.filter(|trail| trail.has_unmatched_path());
+            if let Some(trail) = unmatched.filter(|_| stage == Stage::All) {
+                enforcer.may_be_internal = trail.is_path_literal();
                 paths.of_rewritten_path(routed.path, alias, |path| enforcer.enforce(path))?;
             }
             Ok(())
@@ -85,10 +76,9 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
     /// Checks the AccessPolicies for the path in the backend's view. Rejects the request if the
     /// client could not have requested that path from the backend directly.
     pub(crate) fn check_rewrite(self, path: &[u8]) -> Result<(), ProxyError> {
-        self.judge(Stage::All, |paths, alias, enforcer| {
+        self.judge_built_path(|paths, alias, enforcer| {
             let filters = enforcer.exchange.routing.filters.as_ref();
             enforcer.may_be_internal = filters.is_some_and(|it| it.state.request.is_literal_path);
-            enforcer.author = Author::of_rewrite(enforcer.may_be_internal);
             paths.of_rewritten_path(path, alias, |path| enforcer.enforce(path))
         })
     }
@@ -97,8 +87,7 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
     /// such as that of a directory's index file.
     pub(crate) fn check_file(self, path: &[u8], edits: &RequestEdits) -> Result<(), ProxyError> {
         let is_rewritten = !edits.target.is_empty();
-        self.judge(Stage::All, |paths, alias, enforcer| {
-            enforcer.author = Author::of_rewrite(edits.is_literal_path);
+        self.judge_built_path(|paths, alias, enforcer| {
             // The configuration names the index file of a directory.
             enforcer.may_be_internal = enforcer.routed.path.ends_with(b"/");
             paths.of_other_path(path, Scope::NamingPath, alias, |judged| {
@@ -108,111 +97,66 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
     }
 
     /// Rejects a request if a policy denies the `path` by which a FastCGI application routes it.
-    pub(crate) fn check_application_path(mut self, path: &[u8]) -> Result<(), ProxyError> {
-        if let Some(scripts) = &mut self.scripts {
-            scripts.judge_application_path(self.cx, path)?;
-        }
-
-        self.matching = CommandMatch::Name;
-        self.judge(Stage::All, |paths, alias, enforcer| {
+    pub(crate) fn check_application_path(self, path: &[u8]) -> Result<(), ProxyError> {
+        self.judge_built_path(|paths, alias, enforcer| {
             paths.of_application_path(path, alias, |judged| enforcer.enforce(judged))
         })
     }
 
     #[inline]
+    fn judge_built_path(
+        self,
+        check: impl FnOnce(&JudgedPaths<'_>, &mut Vec<u8>, &mut Enforcer<'_>) -> Result<(), ProxyError>,
+    ) -> Result<(), ProxyError> {
+        if self.cx.served.has_access_policies { self.judge(Stage::All, check) } else { Ok(()) }
+    }
+
+    #[inline]
     fn judge(
-        mut self,
+        self,
         stage: Stage,
         check: impl FnOnce(&JudgedPaths<'_>, &mut Vec<u8>, &mut Enforcer<'_>) -> Result<(), ProxyError>,
     ) -> Result<(), ProxyError> {
-        let (served, routed, stats) = (self.cx.served, self.cx.routed, self.cx.stats);
-        if !served.has_access_policies && !served.has_guards {
-            return Ok(());
-        }
-        let (Incoming { bytes, head, .. }, Scratch { fields, text, .. }) =
-            (routed.incoming, &mut *self.cx.scratch);
+        let PhaseContext { served, routed, stats, .. } = *self.cx;
+        let Incoming { bytes, head, .. } = routed.incoming;
+        let Scratch { fields, text, .. } = &mut *self.cx.scratch;
+
         // The trail is borrowed apart from the exchange, in which the checks record their denials.
         let reroute = self.cx.exchange.routing.reroute.take();
-        let trail = reroute.as_ref().map(|state| &state.trail);
+        let trail = reroute.as_ref().map(|state| &state.trail).filter(|it| it.is_rerouted());
         let client_target = trail.and_then(Trail::client_target);
-        let headers = Forwarded { bytes, head, fields, client_target };
-        let (port, rule) = (routed.port, routed.rule);
-        let paths = JudgedPaths { served, port, rule, request: routed.query, headers };
+        let headers = &Forwarded { bytes, head, fields, client_target };
+        let matcher = PathMatcher { served, port: routed.port, request: routed.query, headers };
+        let paths = &JudgedPaths { matcher, rule: routed.rule, trail };
+
         let exchange = &mut *self.cx.exchange;
-        let mut enforcer = Enforcer {
-            served,
-            routed,
-            exchange,
-            stats,
-            stage,
-            may_be_internal: false,
-            author: Author::Filter,
-            guarded: Vec::new(),
-        };
-        let verdict = check(&paths, text, &mut enforcer);
-        let guarded = enforcer.guarded;
+        let mut enforcer =
+            Enforcer { paths, routed, exchange, stats, stage, may_be_internal: false };
+        let verdict = check(paths, text, &mut enforcer);
+
         text.clear();
         self.cx.exchange.routing.reroute = reroute;
-
-        verdict?;
-        guarded.iter().try_for_each(|guarded| self.ask_guard(guarded))
-    }
-
-    #[cold]
-    fn ask_guard(&mut self, guarded: &GuardedPath) -> Result<(), ProxyError> {
-        let plan = self.cx.served.rule_plans[guarded.rule.0 as usize].filters.as_ref();
-        let (scripts, plan) = self.scripts.as_mut().zip(plan).ok_or(ProxyError::Denied)?;
-
-        scripts.ask_guard(self.cx, plan, guarded.guard, &guarded.path, self.matching)
+        verdict
     }
 }
 
 impl Enforcer<'_> {
     fn enforce(&mut self, judged: JudgedPath<'_>) -> Result<(), ProxyError> {
-        self.enforce_policies(judged)?;
-        if judged.rule == self.routed.rule || self.stage != Stage::All {
-            return Ok(());
-        }
-        self.enforce_guards(judged)
-    }
-
-    /// Keeps a path that belongs to another rule from being a way around that rule's guards.
-    fn enforce_guards(&mut self, judged: JudgedPath<'_>) -> Result<(), ProxyError> {
-        let scripts = self.exchange.holdings.scripts.get();
-        let own = self.served.rule_plans[self.routed.rule.0 as usize].filters.as_ref();
-        // A guard of an earlier rule has had its say, and may have chosen this path.
-        let is_passed = |guard: &GuardId| {
-            scripts.is_some_and(|it| it.has_passed(*guard))
-                && !own.is_some_and(|plan| plan.guards.contains(guard))
-        };
-
-        let evaded = self.served.evaded_guards(&judged, self.routed.rule);
-        for guard in evaded.filter(|guard| !is_passed(guard)) {
-            match self.author.guard_decision(&judged) {
-                GuardDecision::Exempt => {}
-                GuardDecision::Deny => return Err(ProxyError::Denied),
-                GuardDecision::Ask => {
-                    let path = judged.path.to_vec();
-                    self.guarded.push(GuardedPath { rule: judged.rule, guard, path });
-                }
-            }
-        }
-        Ok(())
-    }
-
-    fn enforce_policies(&mut self, judged: JudgedPath<'_>) -> Result<(), ProxyError> {
         let JudgedPath { rule, path, original: original_path, .. } = judged;
-        let (served, routed, exchange) = (self.served, self.routed, &mut *self.exchange);
-        let Some(plan) = &served.rule_plans[rule.0 as usize].filters else { return Ok(()) };
+        let Self { paths, routed, .. } = *self;
+        let exchange = &mut *self.exchange;
+        let Some(plan) = &paths.matcher.served.rule_plans[rule.0 as usize].filters else {
+            return Ok(());
+        };
         let method = routed.query.method;
-        if !self.may_be_internal && served.hides(&judged, routed.rule) {
+        if !self.may_be_internal && paths.is_hidden(&judged) {
             return Err(ProxyError::NoPath);
         }
         // A path that belongs to another rule must not be a way around that rule's authentication.
         if rule != routed.rule
             && self.stage == Stage::All
             && judged.needs_authentication_of_rule()
-            && plan.auth.first_missing_in(served.auth(routed.rule), judged.is_derived).is_some()
+            && paths.evaded_auth(rule, judged.is_derived).is_some()
         {
             return Err(ProxyError::Denied);
         }

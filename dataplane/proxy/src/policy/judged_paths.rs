@@ -1,19 +1,21 @@
 //! Lists the paths under which the policies judge a request, each with the rule whose policies
-//! apply: the path itself, and its aliases, which may belong to other rules.
+//! apply: the path itself, and its readings, which may belong to other rules.
 //!
 //! It runs no policy. The proxy and `corelane explain request` both pass their own check.
 
 #![forbid(unsafe_code)]
 
+use routing::config::RuleId;
 use routing::config::access::Access;
 use routing::config::reroute_filters::Visibility;
-use routing::config::{PortId, RuleId};
-use routing::route::{self, aliases::Alias, aliases::escaped};
+use routing::route::aliases::{Alias, escaped};
 
-use crate::ActiveConfig;
+use super::destinations::Overlap;
+use crate::auth::AuthPlan;
 use crate::error::ProxyError;
-use crate::filter::GuardId;
-use crate::matching::Forwarded;
+use crate::filter::RequestScripts;
+use crate::path_readings::PathMatcher;
+use crate::reroute::Trail;
 
 /// Selects which of a rule's AccessPolicies are checked for a path.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -37,49 +39,12 @@ pub(crate) struct JudgedPath<'p> {
     pub(crate) is_derived: bool,
 }
 
-/// Who has chosen the paths that are being judged. This decides how the guards of other rules count.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Author {
-    Client,
-    /// A filter has built the path from the client's.
-    Filter,
-    /// The path is a fixed text of the configuration.
-    Configuration,
-}
-
-/// What becomes of a request that would evade a guard.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum GuardDecision {
-    Exempt,
-    Deny,
-    /// A trial run of the guard decides.
-    Ask,
-}
-
-impl Author {
-    pub(crate) fn of_rewrite(is_literal: bool) -> Self {
-        if is_literal { Self::Configuration } else { Self::Filter }
-    }
-
-    /// How the [`ActiveConfig::evaded_guards`] of a path count.
-    pub(crate) fn guard_decision(self, judged: &JudgedPath<'_>) -> GuardDecision {
-        match self {
-            Self::Configuration => GuardDecision::Exempt,
-            // The request's first rule has judged this spelling.
-            Self::Client if judged.is_derived => GuardDecision::Exempt,
-            Self::Client => GuardDecision::Deny,
-            Self::Filter => GuardDecision::Ask,
-        }
-    }
-}
-
 /// A request with its rule.
 pub(crate) struct JudgedPaths<'a> {
-    pub(crate) served: &'a ActiveConfig,
-    pub(crate) port: PortId,
+    pub(crate) matcher: PathMatcher<'a>,
     pub(crate) rule: RuleId,
-    pub(crate) request: route::Request<'a>,
-    pub(crate) headers: Forwarded<'a>,
+    /// The request's way so far, if it has left its first rule.
+    pub(crate) trail: Option<&'a Trail>,
 }
 
 /// A path, and all others to which a backend may resolve it.
@@ -115,17 +80,20 @@ impl JudgedPaths<'_> {
         alias: &mut Vec<u8>,
         mut check: impl FnMut(JudgedPath<'_>) -> Result<(), ProxyError>,
     ) -> Result<(), ProxyError> {
-        let (rule, scope, original) = (self.rule, Scope::All, self.request.path);
+        let (rule, scope, original) = (self.rule, Scope::All, self.matcher.request.path);
         let sent = JudgedPath { rule, scope, path: original, original, is_derived: false };
         check(sent)?;
-        for reading in Alias::of(original) {
-            reading.write(original, alias);
-            check(JudgedPath { path: alias, ..sent })?;
-            if let Some(rule) = self.rule_of(alias).filter(|it| *it != rule) {
-                // The aliases were judged before the request was handed to a named rule.
-                check(JudgedPath { rule, path: alias, is_derived: self.is_named(), ..sent })?;
+
+        self.matcher.served.try_readings(original, alias, |path| {
+            check(JudgedPath { path, ..sent })?;
+
+            match self.matcher.rule_of(path).filter(|other| *other != rule) {
+                // The readings were judged before the request was handed to a named rule.
+                Some(rule) => check(JudgedPath { rule, path, is_derived: self.is_named(), ..sent }),
+                None => Ok(()),
             }
-        }
+        })?;
+
         let Some(path) = preserved.map(decode_unreserved) else { return Ok(()) };
         check(JudgedPath { path: &path, original: &path, ..sent })?;
         self.of_other_path(&path, scope, alias, |judged| {
@@ -146,19 +114,14 @@ impl JudgedPaths<'_> {
         let mut check_rules = |path: &[u8]| {
             let judged = |rule, scope| JudgedPath { rule, scope, path, original, is_derived: true };
             check(judged(own, Scope::NamingPath))?;
-            match self.rule_of(path) {
+            match self.matcher.rule_of(path) {
                 Some(rule) if rule == own => check(judged(rule, own_scope)),
-                Some(rule) if self.served.share_backend(own, rule) => {
-                    check(judged(rule, Scope::All))
-                }
+                Some(rule) if self.is_protected_by(rule, path) => check(judged(rule, Scope::All)),
                 _ => Ok(()),
             }
         };
         check_rules(original)?;
-        Alias::of(original).iter().try_for_each(|reading| {
-            reading.write(original, alias);
-            check_rules(alias)
-        })
+        self.matcher.served.try_readings(original, alias, check_rules)
     }
 
     /// Checks the result of a rewrite.
@@ -180,9 +143,9 @@ impl JudgedPaths<'_> {
         mut check: impl FnMut(JudgedPath<'_>) -> Result<(), ProxyError>,
     ) -> Result<(), ProxyError> {
         let own = self.rule;
-        let passed = self.rule_of(self.request.path);
+        let passed = self.matcher.rule_of(self.matcher.request.path);
         let may_reroute = |rule: RuleId| {
-            let plan = self.served.rule_plans[rule.0 as usize].filters.as_ref();
+            let plan = self.matcher.served.rule_plans[rule.0 as usize].filters.as_ref();
             plan.is_some_and(|plan| plan.may_reroute)
         };
 
@@ -190,9 +153,9 @@ impl JudgedPaths<'_> {
             let judged = |rule, scope| JudgedPath { rule, scope, path, original, is_derived: true };
             check(judged(own, Scope::NamingPath))?;
 
-            match self.rule_of(path).filter(|rule| *rule != own) {
+            match self.matcher.rule_of(path).filter(|rule| *rule != own) {
                 Some(rule) if Some(rule) == passed => check(judged(rule, Scope::NamingPath)),
-                Some(rule) if may_reroute(rule) || self.served.share_backend(own, rule) => {
+                Some(rule) if may_reroute(rule) || self.is_protected_by(rule, path) => {
                     check(judged(rule, Scope::All))
                 }
                 _ => Ok(()),
@@ -200,20 +163,64 @@ impl JudgedPaths<'_> {
         };
 
         check_rules(original)?;
-        Alias::of(original).iter().try_for_each(|reading| {
-            reading.write(original, alias);
-            check_rules(alias)
-        })
+        self.matcher.served.try_readings(original, alias, check_rules)
+    }
+
+    /// Whether a path belongs to an internal rule, and is hidden from the request.
+    pub(crate) fn is_hidden(&self, judged: &JudgedPath<'_>) -> bool {
+        let served = self.matcher.served;
+        let internal =
+            |rule| served.options(rule).filter(|it| it.visibility == Visibility::Internal);
+
+        internal(judged.rule).is_some_and(|it| !(judged.is_derived && it.is_client_path_only))
+            && internal(self.rule).is_none()
+            && !self.has_visited(judged.rule)
+    }
+
+    /// The first AuthPolicy of `rule` that the request has not passed, in its own rule or in an earlier
+    /// one.
+    pub(crate) fn evaded_auth(&self, rule: RuleId, is_derived: bool) -> Option<&AuthPlan> {
+        let served = self.matcher.served;
+        let mut missing = served.auth(rule)?.missing_in(served.auth(self.rule), is_derived);
+
+        missing.find(|it| !self.trail.is_some_and(|trail| trail.has_passed_auth(&it.config.policy)))
+    }
+
+    /// Whether a reading of the client's path belongs to a rule with a request script that the request
+    /// does not meet. Each script can guard, if only by removing a client's header.
+    pub(crate) fn evades_script(
+        &self,
+        judged: &JudgedPath<'_>,
+        scripts: Option<&RequestScripts>,
+    ) -> bool {
+        let plan =
+            |rule: RuleId| self.matcher.served.rule_plans[rule.0 as usize].filters.as_deref();
+
+        judged.rule != self.rule
+            && judged.scope == Scope::All
+            && !judged.is_derived
+            && plan(judged.rule).is_some_and(|it| it.has_script_besides(plan(self.rule), scripts))
+    }
+
+    /// Whether `rule` is the request's rule, or one that it has left.
+    pub(crate) fn has_visited(&self, rule: RuleId) -> bool {
+        let plan = self.matcher.served.rule_plans[rule.0 as usize].filters.as_ref();
+
+        rule == self.rule
+            || self.trail.zip(plan).is_some_and(|(trail, plan)| trail.has_left(plan.key))
+    }
+
+    /// Whether the policies that `rule` has for `path` protect the request's backend or files.
+    fn is_protected_by(&self, rule: RuleId, path: &[u8]) -> bool {
+        // An error page may be meant for the very requests that these policies deny.
+        if self.trail.is_some_and(Trail::is_at_error_page) {
+            return self.matcher.served.share_backend(self.rule, rule);
+        }
+        self.matcher.overlap(self.rule, rule, path) != Overlap::Distinct
     }
 
     fn is_named(&self) -> bool {
-        self.served.options(self.rule).is_some_and(|it| it.visibility == Visibility::Named)
-    }
-
-    /// The rule that the request would match with another path.
-    fn rule_of(&self, path: &[u8]) -> Option<RuleId> {
-        let request = route::Request { path, ..self.request };
-        self.served.find_rule(self.port, &request, &self.headers).ok().map(|found| found.rule)
+        self.matcher.served.options(self.rule).is_some_and(|it| it.visibility == Visibility::Named)
     }
 }
 
@@ -241,7 +248,7 @@ pub(crate) fn other_readings(path: &[u8], preserved: Option<&[u8]>) -> Vec<Vec<u
 
 /// Decodes the percent-escapes of unreserved characters and keeps dot segments, as some backends
 /// do.
-fn decode_unreserved(mut path: &[u8]) -> Vec<u8> {
+pub(super) fn decode_unreserved(mut path: &[u8]) -> Vec<u8> {
     let is_unreserved = |byte: &u8| byte.is_ascii_alphanumeric() || b"-._~".contains(byte);
     let mut decoded = Vec::with_capacity(path.len());
     while let [first, ..] = path {
@@ -250,52 +257,4 @@ fn decode_unreserved(mut path: &[u8]) -> Vec<u8> {
         path = &path[len..];
     }
     decoded
-}
-
-impl ActiveConfig {
-    /// Whether a path belongs to an internal rule, and is hidden from the requests of the rule `from`.
-    pub(crate) fn hides(&self, judged: &JudgedPath<'_>, from: RuleId) -> bool {
-        let internal = |rule| self.options(rule).filter(|it| it.visibility == Visibility::Internal);
-        internal(judged.rule).is_some_and(|it| !(judged.is_derived && it.is_client_path_only))
-            && internal(from).is_none()
-    }
-
-    /// The guards that protect a path, and that the requests of the rule `from` do not meet. A guard
-    /// that both rules have sees only the client's path, so it counts for others if it may read that.
-    pub(crate) fn evaded_guards(
-        &self,
-        judged: &JudgedPath<'_>,
-        from: RuleId,
-    ) -> impl Iterator<Item = GuardId> {
-        let guards_of = |rule: RuleId| {
-            let plan = self.rule_plans[rule.0 as usize].filters.as_ref();
-            plan.map_or(&[][..], |plan| &plan.guards)
-        };
-        let is_exempt = judged.scope != Scope::All
-            || judged.rule == from
-            || judged.is_derived
-                && self.options(judged.rule).is_some_and(|it| it.is_client_path_only);
-
-        let guards = if is_exempt { &[] } else { guards_of(judged.rule) };
-        let own = self.rule_plans[from.0 as usize].filters.as_ref();
-        let is_derived = judged.is_derived;
-        guards.iter().copied().filter(move |guard| {
-            !guards_of(from).contains(guard)
-                || is_derived && own.is_some_and(|plan| plan.guard_names_path(*guard))
-        })
-    }
-
-    /// Whether two rules may serve the same resources, so that one could be used to bypass the
-    /// other's policies: they share a backend or a backend's first endpoint, or both serve files.
-    pub(crate) fn share_backend(&self, one: RuleId, other: RuleId) -> bool {
-        let backends = |rule| self.config.rule(rule).backends().flatten();
-        let addresses = |id| self.members(id).map(|place| self.endpoints[place as usize].address);
-        let are_same =
-            |a, b| a == b || addresses(a).take(1).any(|it| addresses(b).any(|own| own == it));
-        let serves_files = |rule: RuleId| {
-            self.rule_plans[rule.0 as usize].filters.as_ref().is_some_and(|it| it.serves_files())
-        };
-        backends(one).any(|a| backends(other).any(|b| are_same(a, b)))
-            || serves_files(one) && serves_files(other)
-    }
 }

@@ -5,6 +5,8 @@ pub(super) mod adaptive_concurrency;
 mod body_decoder;
 mod charge_source;
 pub(super) mod circuit_breaker;
+pub(super) mod destinations;
+pub(super) mod dry_run;
 mod json_field;
 mod json_usage;
 pub(super) mod judged_paths;

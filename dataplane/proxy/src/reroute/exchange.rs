@@ -83,8 +83,7 @@ impl Exchange {
         let head = http_codec::request(&state.head, &mut HeadScan::default(), limits, fields);
         let head = head.ok().flatten().ok_or(ProxyError::Malformed(ParseError::HeadTooLarge))?;
         let out = &mut routing.held_head;
-        if let Err(error) =
-            state.trail.take_step((&state.head, &head, fields), &filters.plan.auth, out)
+        if let Err(error) = state.trail.take_step((&state.head, &head, fields), &filters.plan, out)
         {
             if state.trail.denial() == Some(error) && state.trail.status() == Some(error.status()) {
                 // The client gets its denial after all, with headers such as `WWW-Authenticate`.
@@ -115,6 +114,7 @@ impl Exchange {
         state.log.endpoint = self.attempt.target.or(state.log.endpoint);
         (state.backend_status, state.postponed) = (None, None);
         self.holdings.limits.leave_rule(self.attempt.count > 0);
+        self.holdings.dry_runs.leave_rule(&state.trail);
         self.attempt = Attempt::default();
         limit_headers::retain_fields(&mut self.response.extra_headers);
         self.response.hop_headers.clear();

@@ -24,7 +24,7 @@ use http_codec::ResponseHead;
 use routing::config::reroute_filters::Visibility;
 
 pub(super) use head::Payload;
-pub(super) use trail::{RoutedError, Trail};
+pub(super) use trail::{MAX_STEPS, RoutedError, Trail};
 pub(super) use triggers::{ACCEL_REDIRECT, FinalResponse};
 
 use super::HttpProxy;
@@ -110,6 +110,12 @@ impl Reroutes {
         if let Some(state) = slot {
             let Incoming { bytes, head, .. } = cx.routed.incoming;
             bytes[..head.len].clone_into(&mut state.head);
+            if cx.routed.is_reading && cx.routed.is_path_normalized {
+                // No policy has judged the spelling that was sent, so the next rule must not get it.
+                let start = head.target.path.start as usize;
+                let sent = start..start + head.target.path.len as usize;
+                state.head.splice(sent, cx.routed.path.iter().copied());
+            }
             state.trail.enter(cx.served.config.rule(cx.routed.rule).route_bytes());
             let routes = plan.and_then(|plan| plan.error_routes());
             let may_be_handed_on = cx.served.has_named_rules

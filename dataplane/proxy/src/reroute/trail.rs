@@ -4,6 +4,7 @@
 
 use http_codec::{Fields, RequestHead};
 use routing::config::PortId;
+use routing::config::handoffs::DENIAL_STATUSES;
 use routing::config::reroute_filters::{ErrorRoute, ErrorStatus, namespace_of, write_rule_key};
 use routing::config::template::Template;
 use routing::route::{self, RouteMatch};
@@ -12,12 +13,12 @@ use super::head::{HeadChange, Payload};
 use crate::ActiveConfig;
 use crate::auth::RuleAuth;
 use crate::error::ProxyError;
-use crate::filter::{FilterState, normal_form};
+use crate::filter::{FilterPlan, FilterState, RuleKey, normal_form};
 use crate::matching::Forwarded;
 use crate::views::RequestTarget;
 
 /// How often a request can be routed again, as in nginx.
-const MAX_STEPS: u8 = 10;
+pub(crate) const MAX_STEPS: u8 = 10;
 
 /// The way of one request through its rules. Its buffers are reused.
 #[derive(Debug, Default)]
@@ -47,6 +48,12 @@ pub(crate) struct Trail {
     ignores_errors: bool,
     /// The status that replaces that of the last rule's response.
     status: Option<u16>,
+    /// The rules that the request has left.
+    left_rules: Vec<RuleKey>,
+    /// The names of the AuthPolicies that the request has passed in those rules, each on a line.
+    passed_auth: String,
+    /// Whether an error route has given the request its latest new path.
+    is_at_error_page: bool,
     next: Step,
 }
 
@@ -58,6 +65,8 @@ struct Step {
     target: Vec<u8>,
     /// Whether the new path has no text of the client.
     is_literal: bool,
+    /// The fixed text of an error route's path. Empty for other causes.
+    fixed_path: Vec<u8>,
     /// Whether the new query is more than a copy of the old one.
     builds_query: bool,
     /// The name of the next rule. Empty if the path selects it.
@@ -95,8 +104,8 @@ impl ProxyError {
         match outcome {
             // A rule that has matched gives `NoPath` only for the path of an internal rule.
             Err(error @ (Self::NoBucket | Self::NoPath)) => Some(error),
-            Err(error) => matches!(error.status(), 401 | 403 | 413 | 429).then_some(error),
-            Ok(status) => matches!(status, 401 | 403 | 413 | 429).then_some(Self::Denied),
+            Err(error) => DENIAL_STATUSES.contains(&error.status()).then_some(error),
+            Ok(status) => DENIAL_STATUSES.contains(&status).then_some(Self::Denied),
         }
     }
 }
@@ -104,11 +113,66 @@ impl ProxyError {
 impl Trail {
     /// Resets this state for another request, keeping its buffers.
     pub(super) fn recycled(self) -> Self {
-        let Self { namespace, mut client_target, mut resource, mut rule_key, next, .. } = self;
+        let Self {
+            namespace,
+            mut client_target,
+            mut resource,
+            mut rule_key,
+            mut left_rules,
+            mut passed_auth,
+            next,
+            ..
+        } = self;
+
         client_target.clear();
         resource.clear();
         rule_key.clear();
-        Self { namespace, client_target, resource, rule_key, next, ..Self::default() }
+        left_rules.clear();
+        passed_auth.clear();
+
+        Self {
+            namespace,
+            client_target,
+            resource,
+            rule_key,
+            left_rules,
+            passed_auth,
+            next,
+            ..Self::default()
+        }
+    }
+
+    /// The namespace of the request's first rule, which it cannot leave.
+    pub(crate) fn namespace(&self) -> &[u8] {
+        &self.namespace
+    }
+
+    pub(crate) fn has_left(&self, rule: RuleKey) -> bool {
+        self.left_rules.contains(&rule)
+    }
+
+    /// Records that all AuthPolicies of a rule have accepted the request.
+    pub(crate) fn note_passed_auth(&mut self, auth: &RuleAuth) {
+        for policy in &auth.policies {
+            self.passed_auth.push_str(&policy.config.policy);
+            self.passed_auth.push('\n');
+        }
+    }
+
+    /// Whether the AuthPolicy with this name has accepted the request in an earlier rule.
+    pub(crate) fn has_passed_auth(&self, policy: &str) -> bool {
+        self.passed_auth.lines().any(|name| name == policy)
+    }
+
+    /// Whether an error route has given the request a fixed path.
+    pub(crate) fn is_at_error_page(&self) -> bool {
+        self.is_at_error_page && self.is_path_literal
+    }
+
+    /// If the latest step is an error route with a path, that path and its fixed text.
+    pub(crate) fn error_path(&self) -> Option<(&[u8], &[u8])> {
+        let Step { target, fixed_path, .. } = &self.next;
+        (!fixed_path.is_empty()).then(|| (RequestTarget::parse(target).path, &fixed_path[..]))
     }
 
     /// Whether the request has left its first rule.
@@ -207,6 +271,9 @@ impl Trail {
         let rule = error.route.target.rule.as_deref().unwrap_or_default();
         self.next.set(Cause::Error, error.target, rule.as_bytes(), payload);
         self.next.is_literal = error.route.target.path.as_ref().is_some_and(Template::is_literal);
+        if let Some(path) = &error.route.target.path {
+            path.write_fixed_path(&mut self.next.fixed_path);
+        }
         self.next.builds_query = error.route.target.builds_query();
         (self.denial, self.ignores_errors) = (error.denial, !error.is_recursive);
         self.continues_after_denial = error.continues_after_denial;
@@ -246,14 +313,14 @@ impl Trail {
     }
 
     /// Takes the planned step: appends the head with which the request is matched again to `out`.
-    /// `auth` belongs to the rule that the request leaves.
+    /// `plan` belongs to the rule that the request leaves.
     pub(crate) fn take_step(
         &mut self,
         (bytes, head, fields): (&[u8], &RequestHead, &Fields),
-        auth: &RuleAuth,
+        plan: &FilterPlan,
         out: &mut Vec<u8>,
     ) -> Result<(), ProxyError> {
-        let Step { cause, target, is_literal, builds_query, rule, payload } = &self.next;
+        let Step { cause, target, is_literal, builds_query, rule, payload, .. } = &self.next;
         if let Some(denial) = self.denial().filter(|_| *cause != Cause::Error) {
             return Err(denial);
         }
@@ -282,6 +349,10 @@ impl Trail {
         self.has_unmatched_path =
             !rule.is_empty() && (self.has_unmatched_path || !target.is_empty());
         self.is_path_literal = if target.is_empty() { self.is_path_literal } else { *is_literal };
+        if !target.is_empty() {
+            self.is_at_error_page = *cause == Cause::Error;
+        }
+        self.left_rules.push(plan.key);
         let is_other_resource = match cause {
             Cause::Filter => !target.is_empty() && self.denial.is_some(),
             Cause::Error => !target.is_empty() && (self.status.is_some() || self.denial.is_some()),
@@ -295,7 +366,7 @@ impl Trail {
         }
         let change =
             HeadChange { target, payload: *payload, is_unconditional: self.status.is_some() };
-        change.write((bytes, head, fields), auth, out);
+        change.write((bytes, head, fields), &plan.auth, out);
         Ok(())
     }
 
@@ -335,6 +406,7 @@ impl Step {
     fn set(&mut self, cause: Cause, target: &[u8], rule: &[u8], payload: Payload) {
         (self.cause, self.payload, self.is_literal) = (cause, payload, true);
         self.builds_query = false;
+        self.fixed_path.clear();
         target.clone_into(&mut self.target);
         rule.clone_into(&mut self.rule);
     }

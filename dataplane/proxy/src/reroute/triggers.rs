@@ -66,7 +66,7 @@ impl Exchange {
         let denial =
             if is_relayed { Some(ProxyError::AuthDenied) } else { ProxyError::denial(outcome) };
         let is_unchecked = !self.routing.reroute.as_ref()?.has_passed_policies;
-        let denial = denial.or(outcome.err().filter(|_| is_unchecked));
+        let denial = denial.or(is_unchecked.then(|| outcome.err().unwrap_or(ProxyError::Denied)));
         self.plan_error(status, denial, may_be_received)?;
         let (state, filters) = (self.routing.reroute.as_mut()?, self.routing.filters.as_ref()?);
         let scripted = self.holdings.scripts.get().and_then(|it| it.response_headers());

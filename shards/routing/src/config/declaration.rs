@@ -1,7 +1,7 @@
-//! What each filter reads of a request, what it passes to the backend, and whether it can deny.
+//! What each filter reads of a request, and what it passes to the backend.
 //!
-//! Features that concern all filters, such as the response cache and the judgement of path
-//! spellings, read these declarations and name no filter. [`Filter::declaration`] has no default
+//! Features that concern all filters, such as the response cache and the claims of the access log,
+//! read these declarations and name no filter. [`Filter::declaration`] has no default
 //! arm, so a new filter does not compile until it is declared.
 //!
 //! Declarations allocate. They are computed when a configuration is installed, never for a request.
@@ -13,7 +13,6 @@ use super::extension_filters::{HeaderTemplate, RegexRewrite};
 use super::fastcgi::FastCgi;
 use super::filters::{Filter, Filters};
 use super::header_rules::{Condition, HeaderRule, HeaderRules};
-use super::lua_filter::LuaFilter;
 use super::reroute_filters::{Otherwise, Reroute, RerouteTarget, TryFiles};
 use super::template::{Template, Variable};
 
@@ -31,8 +30,6 @@ pub struct Declaration<'a> {
     /// The request headers that the filter computes for each request, and that may therefore tell
     /// the backend who the caller is.
     pub computed_headers: Vec<&'a str>,
-    /// Set if the filter can deny requests that the rule's backend would serve.
-    pub guard: Option<Guard<'a>>,
     /// The filter's part in the course of a request.
     pub action: Action<'a>,
     /// When the filter runs.
@@ -57,13 +54,6 @@ pub enum Carrier {
     Target,
     /// A parameter of FastCGI, which `Vary` cannot name.
     Parameter,
-}
-
-/// A check that protects the paths of a rule. Rules with equal guards protect their paths alike.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Guard<'a> {
-    /// The text that identifies the check, such as the source of a script.
-    pub identity: &'a str,
 }
 
 /// The part that a filter has in the course of a request.
@@ -140,12 +130,9 @@ impl Filter {
             Self::Cors(_) => {
                 Declaration { order: Order::Early, ..Declaration::of(Action::RespondToPreflight) }
             }
-            // The missing filter may be a guard.
-            Self::Extension(name) => Declaration {
-                guard: Some(Guard { identity: name }),
-                order: Order::Broken,
-                ..Declaration::of(Action::Fail)
-            },
+            Self::Extension(_) => {
+                Declaration { order: Order::Broken, ..Declaration::of(Action::Fail) }
+            }
             Self::Rewrite(it) => Declaration {
                 needs_normal_path: it.path.is_some(),
                 ..Declaration::of(Action::ChangeTarget { tests_files: false })
@@ -166,7 +153,9 @@ impl Filter {
             Self::Reroute(it) => reroute(it),
             Self::TryFiles(it) => try_files(it),
             Self::Enqueue(it) => enqueue(it),
-            Self::Lua(it) => lua(it),
+            Self::Lua(_) => {
+                Declaration { needs_normal_path: true, ..Declaration::of(Action::RunScript) }
+            }
             Self::FastCgi(it) => fastcgi(it),
         }
     }
@@ -256,7 +245,6 @@ fn try_files(filter: &TryFiles) -> Declaration<'_> {
     declaration
 }
 
-/// The task takes the place of a backend, so its signature guards nothing that another rule serves.
 fn enqueue(filter: &Enqueue) -> Declaration<'_> {
     let mut reads: Vec<_> = variables_of(&filter.parameters).collect();
     reads.extend(filter.headers.iter().cloned().map(Variable::Header));
@@ -265,15 +253,6 @@ fn enqueue(filter: &Enqueue) -> Declaration<'_> {
     }
 
     Declaration { reads, ..Declaration::default() }
-}
-
-/// Each request script can deny, if only by an error or by removing a client's header.
-fn lua(filter: &LuaFilter) -> Declaration<'_> {
-    Declaration {
-        needs_normal_path: true,
-        guard: filter.request.as_deref().map(|identity| Guard { identity }),
-        ..Declaration::of(Action::RunScript)
-    }
 }
 
 fn fastcgi(filter: &FastCgi) -> Declaration<'_> {

@@ -24,6 +24,7 @@ pub mod extension_filters;
 pub mod fastcgi;
 pub mod filters;
 mod framing;
+pub mod handoffs;
 pub(crate) mod hash_table;
 pub mod header_rules;
 pub mod input;

@@ -156,6 +156,32 @@ impl Template {
         }
     }
 
+    /// Appends the fixed text of a template for a path: the path without anything of the client,
+    /// such as `/.html` for `${path}.html`. A variable that is a whole inner segment becomes `_`.
+    pub fn write_fixed_path(&self, out: &mut Vec<u8>) {
+        out.push(b'/');
+
+        let mut has_text = false;
+        for part in &self.0 {
+            let Part::Text(text) = part else { continue };
+            let path = text.split('?').next().unwrap_or_default();
+
+            match path.strip_prefix('/').filter(|_| out.ends_with(b"/")) {
+                Some(rest) if has_text && !rest.is_empty() => {
+                    out.push(b'_');
+                    out.extend_from_slice(path.as_bytes());
+                }
+                Some(rest) => out.extend_from_slice(rest.as_bytes()),
+                None => out.extend_from_slice(path.as_bytes()),
+            }
+
+            has_text = true;
+            if path.len() < text.len() {
+                break;
+            }
+        }
+    }
+
     /// The attributes of the request that the template reads.
     pub fn variables(&self) -> impl Iterator<Item = Variable> {
         self.0.iter().filter_map(|part| match part {
@@ -275,6 +301,24 @@ impl std::error::Error for TemplateError {}
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_fixed_text_has_nothing_of_the_client() {
+        let pattern = CapturePattern::new("(a)(b)").unwrap();
+
+        for (text, expected) in [
+            ("${path}.html", "/.html"),
+            ("${path}/index.html", "/index.html"),
+            ("$1", "/"),
+            ("/$1/$2", "/"),
+            ("/v1/$1?a=$2&b=/", "/v1/"),
+            ("/users/$1/private", "/users/_/private"),
+        ] {
+            let mut path = Vec::new();
+            Template::parse(text, Some(&pattern)).unwrap().write_fixed_path(&mut path);
+            assert_eq!(str::from_utf8(&path), Ok(expected), "{text}");
+        }
+    }
 
     #[test]
     fn references_and_dollar_signs_are_told_apart() {

@@ -8,7 +8,7 @@
 /// A way in which a backend may resolve a request path differently from the proxy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Alias {
-    /// The backend decodes percent-encoded delimiters and merges repeated slashes, like nginx.
+    /// The backend decodes percent-encoded punctuation and merges repeated slashes, like nginx.
     Decoded,
     /// The backend decodes the path and also removes `;parameters` from each segment, like servlet
     /// containers.
@@ -22,13 +22,23 @@ impl Alias {
     /// The interpretations under which the normalized `path` may resolve to a different path.
     /// Usually there are none.
     pub fn of(path: &[u8]) -> &'static [Self] {
-        if path.contains(&b';') || path.windows(3).any(|three| three == b"%3B") {
-            &[Self::Decoded, Self::WithoutParameters, Self::WithoutRawParameters]
-        } else if path.contains(&b'%') || path.windows(2).any(|two| two == b"//") {
-            &[Self::Decoded]
-        } else {
-            &[]
+        const ALL: &[Alias] =
+            &[Alias::Decoded, Alias::WithoutParameters, Alias::WithoutRawParameters];
+
+        let mut aliases: &[Self] = &[];
+        for (at, byte) in path.iter().enumerate() {
+            match byte {
+                b';' => return ALL,
+                b'/' if path.get(at + 1) == Some(&b'/') => aliases = &[Self::Decoded],
+                b'%' => match escaped_punctuation(&path[at..]) {
+                    Some(b';') => return ALL,
+                    Some(_) => aliases = &[Self::Decoded],
+                    None => {}
+                },
+                _ => {}
+            }
         }
+        aliases
     }
 
     /// Replaces the content of `out` with the path to which a backend with this interpretation
@@ -37,9 +47,10 @@ impl Alias {
         out.clear();
         let mut in_parameters = false;
         while let [first, ..] = path {
-            let (byte, len) = match escaped(path) {
+            let (byte, len) = match escaped_punctuation(path) {
                 Some(b'\\') => (b'/', 3),
-                _ => escaped_delimiter(path).map_or((*first, 1), |byte| (byte, 3)),
+                Some(byte) => (byte, 3),
+                None => (*first, 1),
             };
             path = &path[len..];
             let is_delimiter = len == 1 || self == Self::WithoutParameters;
@@ -52,6 +63,12 @@ impl Alias {
             }
         }
     }
+}
+
+/// Decodes a percent escape at the start of `path`, if it stands for punctuation. `%`, `?` and `#`
+/// stay escaped, since a path has no other spelling for them.
+pub fn escaped_punctuation(path: &[u8]) -> Option<u8> {
+    escaped(path).filter(|byte| byte.is_ascii_punctuation() && !b"%?#".contains(byte))
 }
 
 /// Decodes a percent escape at the start of `path`, if it stands for a slash or another delimiter
@@ -89,6 +106,8 @@ mod tests {
             ("/admin%2Fx", &["/admin/x"]),
             ("/%2Fadmin%5Cx", &["/admin/x"]),
             ("/a%3Ab%20c", &["/a:b%20c"]),
+            ("/a%5B1%5D%25%3F%23", &["/a[1]%25%3F%23"]),
+            ("/caf%C3%A9%20%25", &[]),
             ("/admin;a=b/x;", &["/admin;a=b/x;", "/admin/x", "/admin/x"]),
             ("/%3B/admin", &["/;/admin", "/admin", "/;/admin"]),
             ("/;x%2Fy/admin", &["/;x/y/admin", "/y/admin", "/admin"]),

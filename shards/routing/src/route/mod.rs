@@ -20,6 +20,7 @@
 
 pub mod aliases;
 pub mod encoded;
+pub mod escaped_paths;
 pub mod path;
 mod patterns;
 pub mod query;
@@ -156,7 +157,19 @@ pub fn find_match<H: Headers + ?Sized>(
     request: &Request<'_>,
     headers: &H,
 ) -> Result<RouteMatch, NoRoute> {
-    search::find(config, patterns, port, request, headers)
+    search::find(config, patterns, port, request, headers, &|_| true)
+}
+
+/// Finds the rule for a request at `port`, as if there were only the rules that `accepts` selects.
+pub fn find_among<H: Headers + ?Sized>(
+    config: &ArchivedConfig,
+    patterns: &Patterns,
+    port: PortId,
+    request: &Request<'_>,
+    headers: &H,
+    accepts: &dyn Fn(RuleId) -> bool,
+) -> Option<RuleId> {
+    search::find(config, patterns, port, request, headers, &accepts).ok().map(|found| found.rule)
 }
 
 /// Finds the named rule with this [key](crate::config::reroute_filters::write_rule_key) among the

@@ -23,6 +23,7 @@ pub(super) fn find<H: Headers + ?Sized>(
     port: PortId,
     request: &Request<'_>,
     headers: &H,
+    accepts: &impl Fn(RuleId) -> bool,
 ) -> Result<RouteMatch, NoRoute> {
     // A trailing dot is ignored: `example.com.` is `example.com`.
     let name = request.host.strip_suffix(b".").unwrap_or(request.host);
@@ -34,7 +35,7 @@ pub(super) fn find<H: Headers + ?Sized>(
     let mut at = host(config, row, listener, request.host);
     let mut failed = NoRoute::Host;
     while let Some((number, host)) = at {
-        match at_host(config, patterns, (number, host), request, headers) {
+        match at_host(config, patterns, (number, host), request, headers, accepts) {
             Ok(rule) => return Ok(rule),
             Err(reason) => failed = failed.max(reason),
         }
@@ -186,10 +187,13 @@ fn at_host<H: Headers + ?Sized>(
     (number, host): (u32, &ArchivedHost),
     request: &Request<'_>,
     headers: &H,
+    accepts: &impl Fn(RuleId) -> bool,
 ) -> Result<RouteMatch, NoRoute> {
     let holds = |place: &ArchivedPathEntry| {
         let mut matches = place.matches.of(&config.matches).iter();
-        let found = matches.find(|one| meets(config, patterns, one, request, headers));
+        let found = matches.find(|one| {
+            accepts(RuleId(one.rule.to_native())) && meets(config, patterns, one, request, headers)
+        });
         found.map(|route_match| RouteMatch {
             rule: RuleId(route_match.rule.to_native()),
             path_start: place.path.start.to_native(),

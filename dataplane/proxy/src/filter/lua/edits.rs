@@ -49,7 +49,7 @@ pub(super) struct PathReads {
 }
 
 /// The state in which a run has begun, from which a trial run makes the same choices.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct RunStart {
     /// The seed of `math.random`.
     pub(super) seed: u64,
@@ -121,6 +121,10 @@ impl ScriptEdits {
     /// Whether the script lets the request continue with its path.
     pub(super) fn lets_pass(&self) -> bool {
         matches!(self.decision, Decision::Continue) && self.path.is_empty()
+    }
+
+    pub(super) fn sets_path(&self) -> bool {
+        !self.path.is_empty()
     }
 
     /// Whether both runs send the request to the same rule, and change the same parts of it. The

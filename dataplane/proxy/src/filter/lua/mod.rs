@@ -10,6 +10,7 @@
 //! ```
 
 mod calls;
+mod dry_run;
 mod edits;
 mod execution;
 mod listings;
@@ -35,11 +36,10 @@ use sha2::{Digest, Sha256};
 use super::{Filter, FilterPlan, PlanInputs};
 use crate::error::ProxyError;
 use crate::scripting::{ScriptDigest, ScriptLimits, ScriptSource};
-pub(crate) use replay::CommandMatch;
+pub(crate) use dry_run::{DryScripts, ScriptCase, ScriptEnd, ScriptRule};
 pub(crate) use response::ResponseScripts;
 pub(crate) use runtime::ScriptRuntime;
 pub(crate) use state::{HeldScripts, RequestScripts};
-pub(crate) use trial::GuardId;
 
 /// The variable under which the cookies of a request are saved for a response script.
 const COOKIE_VARIABLE: &str = "header:Cookie";
@@ -62,8 +62,6 @@ pub(crate) struct Lua {
     /// Whether a request continues if a command finds the cache unavailable.
     fails_open: bool,
     reads_body: bool,
-    /// Whether the request script names a form of the path, so that it may decide by it.
-    names_path: bool,
     /// Whether the request script may call `req.set_path`.
     pub(super) may_set_path: bool,
     pub(super) may_reroute: bool,
@@ -94,7 +92,6 @@ impl Lua {
             rule_scripts: rule_scripts.collect(),
             rule: format!("route {route}, rule {}", inputs.rule.name()),
             may_reroute: config.may_reroute(),
-            names_path: config.request.as_deref().is_some_and(names_path),
             may_set_path: config.request.as_deref().is_some_and(|it| it.contains("set_path")),
             saved_variables: config.response.as_deref().map(named_variables).unwrap_or_default(),
             request: config.request.map(source),
@@ -148,9 +145,28 @@ impl FilterPlan {
         self.chain(None).any(|it| matches!(it, Filter::Invalid(ProxyError::LuaNotAllowed)))
     }
 
-    /// Whether a guard of the rule may decide by the path.
-    pub(crate) fn guard_names_path(&self, guard: GuardId) -> bool {
-        self.lua_filters().any(|lua| lua.names_path && lua.request_digest() == Some(&guard.0))
+    /// Whether the rule has a request script, or a missing or forbidden filter that may have one.
+    pub(crate) fn has_request_scripts(&self) -> bool {
+        self.has_script_besides(None, None)
+    }
+
+    /// Like [`Self::has_request_scripts`], without the scripts of the rule `other`, and those that a
+    /// request has `passed`.
+    pub(crate) fn has_script_besides(
+        &self,
+        other: Option<&Self>,
+        passed: Option<&RequestScripts>,
+    ) -> bool {
+        let is_met = |lua: &Lua| {
+            let mut others = other.into_iter().flat_map(Self::lua_filters);
+            others.any(|it| it.has_same_request_script(lua))
+                || passed.is_some_and(|scripts| scripts.runs.borrow().has_left_with(lua))
+        };
+
+        self.all_filters().any(|filter| match filter {
+            Filter::Lua(lua) => lua.request.is_some() && !is_met(lua),
+            _ => filter.may_be_script(),
+        })
     }
 
     /// The rule's Lua filters. Backends have none.
@@ -167,11 +183,6 @@ fn digest(script: &str) -> ScriptDigest {
     let mut digest = [0; 20];
     digest.copy_from_slice(&Sha256::digest(script)[..20]);
     digest
-}
-
-fn names_path(script: &str) -> bool {
-    let variables = named_variables(script);
-    variables.iter().any(|(_, variable)| matches!(variable, Variable::Path | Variable::RequestUri))
 }
 
 /// The variables of the request whose names stand between quotes in a script, and the cookies if it

@@ -9,7 +9,7 @@ use super::execution::{Allowance, Step};
 use super::replay::CommandMatch;
 use super::runtime::ScriptRuntime;
 use super::state::Run;
-use super::trial::TrialRun;
+use super::trial::{TrialError, TrialRun};
 use crate::error::ProxyError;
 use crate::policy::judged_paths::other_readings;
 use crate::rule_phases::PhaseContext;
@@ -35,6 +35,11 @@ pub(super) struct Readings {
 impl Readings {
     pub(super) fn end_trial(&mut self) {
         self.waiting = None;
+    }
+
+    /// Whether a trial run with `path` in place of `path` has taken the course of the real one.
+    pub(super) fn has_passed_path(&self, path: &[u8]) -> bool {
+        self.passed.iter().any(|reading| matches!(reading, Reading::Path(own) if own == path))
     }
 }
 
@@ -105,10 +110,7 @@ impl ScriptRuntime {
         let is_late = waiting.is_some() && cx.now.mono >= run.deadline;
         let mut trial = match waiting {
             Some(waiting) => waiting.1,
-            None => {
-                let start = &run.edits.start;
-                self.begin_trial(lua, start, CommandMatch::Harmless, lua.request_limits)?
-            }
+            None => self.begin_trial(lua, run.edits.start.clone(), CommandMatch::Harmless)?,
         };
 
         let outcome = if is_late {
@@ -125,7 +127,8 @@ impl ScriptRuntime {
             return Poll::Pending;
         }
 
-        if !trial.conclude(lua, &run.log, outcome)?.has_same_course(&run.edits) {
+        trial.conclude(lua, &run.log, outcome).map_err(TrialError::cause)?;
+        if !trial.edits.has_same_course(&run.edits) {
             return Poll::Ready(Err(ProxyError::Denied));
         }
         run.readings.passed.push(reading);

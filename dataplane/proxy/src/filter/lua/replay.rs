@@ -29,7 +29,7 @@ pub(super) struct CallLog {
 
 /// How closely the command of a trial run must match the recorded one to get its reply.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum CommandMatch {
+pub(super) enum CommandMatch {
     /// All arguments are equal, except that a blind write that differs is left out.
     Strict,
     /// The arguments may differ, as those of a counter for each path do.

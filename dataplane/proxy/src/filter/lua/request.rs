@@ -67,9 +67,6 @@ impl FilterRuntime {
                 }
             }
             run.is_applied = true;
-            if run.edits.response_headers().is_none() {
-                scripts.note_passed(lua);
-            }
 
             if run.edits.has_set_vars && plan.reads_vars {
                 self.prepare_again(cx, plan, backend, state);
@@ -88,7 +85,10 @@ impl FilterRuntime {
         let mut runs = scripts.runs.borrow_mut();
         let Some(run) = runs.active() else { return Ok(()) };
 
-        match self.advance_run(cx, &scripts, run) {
+        let outcome = self.advance_run(cx, &scripts, run);
+        cx.exchange.set_policies_passed(matches!(outcome, Poll::Ready(Ok(()))));
+
+        match outcome {
             Poll::Ready(result) => result.map_err(Stop::Fail),
             Poll::Pending => {
                 cx.apply_timeouts();
@@ -219,7 +219,7 @@ impl ScriptRuntime {
                 *stage = Stage::Queued;
                 return Poll::Pending;
             }
-            if may_need_trials(cx, filter) {
+            if may_need_trials(cx) {
                 log.is_recording = filter.user.is_some();
                 log.signatures.begin(&cx.client_request());
             }

@@ -10,13 +10,13 @@ use base::time::Nanos;
 use routing::config::template::Variable;
 use routing::identity::{Identity, Pairs};
 
+use super::Lua;
 use super::calls::{Arguments, CallError, token};
 use super::edits::ScriptEdits;
 use super::execution::Execution;
 use super::readings::Readings;
 use super::replay::CallLog;
 use super::response::CarriedScript;
-use super::{GuardId, Lua};
 use crate::error::ProxyError;
 use crate::filter::{FilterPlan, HeaderEdits};
 use crate::observe::access_log::{text, text_field};
@@ -60,17 +60,17 @@ struct Results {
     edits: Pairs,
     /// The header edits of the scripts of earlier rules.
     carried_headers: HeaderEdits,
-    /// The request scripts that the request has passed, also in earlier rules.
-    passed: Vec<GuardId>,
     /// The description of the latest failed run.
     failure: Option<String>,
 }
 
-/// The runs of request scripts in the request's current rule.
+/// The runs of a request's request scripts.
 #[derive(Default)]
 pub(super) struct Runs {
     /// The runs, followed by those of earlier requests, whose buffers are reused.
     slots: Vec<Run>,
+    /// The number of runs in rules that the request has left. Only dry runs use them.
+    left: usize,
     len: usize,
 }
 
@@ -91,6 +91,8 @@ pub(super) struct Run {
     pub(super) is_overdue: bool,
     /// Whether a filter has applied the edits since the request last began.
     pub(super) is_applied: bool,
+    /// Whether the edits were applied in a rule that the request has left.
+    is_left: bool,
 }
 
 impl Run {
@@ -114,12 +116,34 @@ pub(super) enum Stage {
 impl Runs {
     /// The run that has not ended, if any. There is at most one.
     pub(super) fn active(&mut self) -> Option<&mut Run> {
-        self.slots[..self.len].last_mut().filter(|run| !matches!(run.stage, Stage::Ended(_)))
+        self.slots[self.left..self.len]
+            .last_mut()
+            .filter(|run| !matches!(run.stage, Stage::Ended(_)))
     }
 
     /// The runs whose edits the request has.
     pub(super) fn applied(&self) -> impl Iterator<Item = &Run> {
         self.slots.iter().filter(|run| run.is_applied)
+    }
+
+    /// The applied run of a filter's script in any of the request's rules, preferably in the
+    /// filter's own.
+    pub(super) fn of_script(&self, lua: &Lua) -> Option<&Run> {
+        let runs = self.slots[..self.len].iter().filter(|run| {
+            (run.is_applied || run.is_left)
+                && run.filter.has_same_request_script(lua)
+                && run.filter.user == lua.user
+        });
+        runs.max_by_key(|run| (std::ptr::eq(&*run.filter, lua), run.filter.rule == lua.rule))
+    }
+
+    /// Whether the request has passed a filter's script in a rule that it has left.
+    pub(super) fn has_left_with(&self, lua: &Lua) -> bool {
+        self.slots[..self.left].iter().any(|run| {
+            run.is_left
+                && run.filter.has_same_request_script(lua)
+                && run.edits.response_headers().is_none()
+        })
     }
 
     /// The run for a filter: that from before a reload, or else a new one. If the reload has edited
@@ -133,7 +157,7 @@ impl Runs {
         plan: &FilterPlan,
         now: Nanos,
     ) -> Option<&mut Run> {
-        let earlier = &self.slots[..self.len];
+        let earlier = &self.slots[self.left..self.len];
         let is_same = |run: &Run| !run.is_applied && run.filter.has_same_request_script(lua);
         let is_removed = |run: &Run| {
             !run.is_applied
@@ -146,7 +170,7 @@ impl Runs {
 
         let found = earlier.iter().position(is_same).or_else(|| earlier.iter().position(is_edited));
         let index = match found {
-            Some(index) => index,
+            Some(index) => self.left + index,
             None if earlier.iter().any(may_be_repeated) => return None,
             None => self.push(lua, now),
         };
@@ -175,11 +199,22 @@ impl Runs {
                 called_at: None,
                 is_overdue: false,
                 is_applied: false,
+                is_left: false,
             }),
         }
 
         self.len += 1;
         self.len - 1
+    }
+
+    /// Ends a running script, and keeps the results of the others for dry runs.
+    fn leave_rule(&mut self) {
+        for run in &mut self.slots[self.left..self.len] {
+            run.stage = Stage::New;
+            run.readings.end_trial();
+            run.is_left = std::mem::take(&mut run.is_applied);
+        }
+        self.left = self.len;
     }
 
     fn clear(&mut self) {
@@ -191,7 +226,9 @@ impl Runs {
             run.called_at = None;
             run.is_overdue = false;
             run.is_applied = false;
+            run.is_left = false;
         }
+        self.left = 0;
         self.len = 0;
     }
 }
@@ -235,11 +272,11 @@ impl HeldScripts {
         }
     }
 
-    /// Ends a running script and forgets the runs, since the request leaves their rule or ends.
+    /// Ends the runs of the current rule, since the request leaves their rule or ends.
     #[inline]
     pub(crate) fn end_runs(&self) {
         if let Some(scripts) = self.get() {
-            scripts.runs.borrow_mut().clear();
+            scripts.runs.borrow_mut().leave_rule();
         }
     }
 
@@ -272,7 +309,6 @@ impl RequestScripts {
 
         let results = &mut *self.results.borrow_mut();
         results.carried_headers.clear();
-        results.passed.clear();
         results.failure = None;
         results.has_read_all_headers = false;
 
@@ -313,16 +349,9 @@ impl RequestScripts {
         self.results.borrow().vars.iter().for_each(|(name, value)| copy.push(name, value));
     }
 
-    /// Records that the request script of a filter has let the request pass.
-    pub(super) fn note_passed(&self, lua: &Lua) {
-        let guard = lua.request_digest().copied().map(GuardId);
-        let new = guard.filter(|guard| !self.has_passed(*guard));
-        self.results.borrow_mut().passed.extend(new);
-    }
-
-    /// Whether the request has passed this guard in its rule or in an earlier one.
-    pub(crate) fn has_passed(&self, guard: GuardId) -> bool {
-        self.results.borrow().passed.contains(&guard)
+    /// Whether the variables are `vars`.
+    pub(super) fn has_vars(&self, vars: &Pairs) -> bool {
+        self.results.borrow().vars == *vars
     }
 
     /// Implements `req.set_var`. Without a value, it removes the variable.

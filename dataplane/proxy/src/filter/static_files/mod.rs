@@ -90,7 +90,11 @@ impl StaticFiles {
                 redirect_to_directory(cx)
             }
             Lookup::File(_) if !is_read => reject_method(cx),
-            Lookup::File(asset) if !is_checked && !is_fallback && write_file_path(cx, &asset) => {
+            Lookup::File(asset)
+                if !is_checked
+                    && !is_fallback
+                    && (write_file_path(cx, &asset) || cx.state.has_pending_dry_runs) =>
+            {
                 let lookup = Some(Lookup::File(asset));
                 cx.state.files = State { lookup, is_fallback, is_checked: true, served: None };
                 Verdict::CheckFile

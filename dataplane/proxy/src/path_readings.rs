@@ -1,0 +1,187 @@
+//! The readings of a path: the other paths to which a backend may resolve it. A rule without
+//! `backendRefs` takes a request that only a reading matches.
+
+#![forbid(unsafe_code)]
+
+use routing::config::reroute_filters::{Visibility, namespace_of};
+use routing::config::{PortId, RuleId};
+use routing::route::aliases::{Alias, escaped};
+use routing::route::{self, RouteMatch};
+
+use crate::ActiveConfig;
+use crate::matching::Forwarded;
+use crate::reroute::Trail;
+
+/// Matches one request with other paths.
+#[derive(Clone, Copy)]
+pub(crate) struct PathMatcher<'a> {
+    pub(crate) served: &'a ActiveConfig,
+    pub(crate) port: PortId,
+    pub(crate) request: route::Request<'a>,
+    pub(crate) headers: &'a Forwarded<'a>,
+}
+
+/// A reading of a request's path, with which a rule takes the request.
+pub(crate) struct TakenReading {
+    pub(crate) path: Vec<u8>,
+    pub(crate) found: RouteMatch,
+    /// Whether the request keeps its spelling if that rule hands it on. It does if the rule of the
+    /// spelling would have forwarded it without any check.
+    pub(crate) keeps_spelling: bool,
+}
+
+impl ActiveConfig {
+    /// Whether the normalized `path` may have other readings.
+    #[inline]
+    pub(crate) fn has_readings(&self, path: &[u8]) -> bool {
+        !Alias::of(path).is_empty() || self.escaped_paths.respell(path).next().is_some()
+    }
+
+    /// Passes each reading of `path` to `visit`, until that fails. `alias` is a scratch buffer.
+    pub(crate) fn try_readings<E>(
+        &self,
+        path: &[u8],
+        alias: &mut Vec<u8>,
+        mut visit: impl FnMut(&[u8]) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let aliases = Alias::of(path);
+        if aliases.is_empty() {
+            return self.escaped_paths.respell(path).try_for_each(|spelling| visit(&spelling));
+        }
+
+        for kind in aliases {
+            kind.write(path, alias);
+            if alias != path {
+                visit(alias)?;
+            }
+
+            let mut spellings = self.escaped_paths.respell(alias).filter(|it| it != path);
+            spellings.try_for_each(|spelling| visit(&spelling))?;
+        }
+        Ok(())
+    }
+}
+
+impl PathMatcher<'_> {
+    /// The rule that the request would match with `path`.
+    pub(crate) fn find(&self, path: &[u8]) -> Option<RouteMatch> {
+        self.served
+            .find_rule(self.port, &route::Request { path, ..self.request }, self.headers)
+            .ok()
+    }
+
+    /// The rule that the request would match with `path`, among those that `accepts` selects.
+    pub(crate) fn find_among(
+        &self,
+        path: &[u8],
+        accepts: &dyn Fn(RuleId) -> bool,
+    ) -> Option<RuleId> {
+        let ActiveConfig { config, patterns, .. } = self.served;
+        let request = route::Request { path, ..self.request };
+
+        route::find_among(config, patterns, self.port, &request, self.headers, accepts)
+    }
+
+    /// The named rule of the request's host with this key.
+    pub(crate) fn find_named(&self, key: &[u8]) -> Option<RuleId> {
+        let found = route::find_named(&self.served.config, self.port, self.request.host, key);
+        found.map(|found| found.rule)
+    }
+
+    /// Whether `rule` matches the request with `path`, even if another rule takes precedence.
+    pub(crate) fn is_matched_by(&self, rule: RuleId, path: &[u8]) -> bool {
+        self.find_among(path, &|other| other == rule).is_some()
+    }
+
+    /// The rule to which a reading belongs. A route can write bytes such as `[` only as escapes, so
+    /// `/a[1]` belongs to the rule of `/a%5B1%5D`, and not to a catch-all.
+    pub(crate) fn rule_of(&self, path: &[u8]) -> Option<RuleId> {
+        let rule = self.find(path)?.rule;
+
+        let needs_escapes = |spelling: &Vec<u8>| {
+            let mut escapes = spelling.windows(3).filter_map(escaped);
+            escapes.any(|byte| b"\"<>[]^`{|}".contains(&byte))
+        };
+        match self.served.escaped_paths.respell(path).find(needs_escapes) {
+            Some(spelling) if self.is_matched_by(rule, &spelling) => {
+                self.find(&spelling).map(|found| found.rule)
+            }
+            _ => Some(rule),
+        }
+    }
+
+    /// Finds a rule without `backendRefs` that matches a reading of the request's path, but not the
+    /// path itself, whose rule is `matched`. Of several, one that hands no request on wins.
+    #[cold]
+    pub(crate) fn taken_reading(
+        &self,
+        matched: RuleId,
+        trail: Option<&Trail>,
+    ) -> Option<TakenReading> {
+        let served = self.served;
+        let path = self.request.path;
+        if trail.is_some_and(Trail::is_at_named_rule) || !self.may_deliver_reading(matched) {
+            return None;
+        }
+
+        let plan = |rule: RuleId| served.rule_plans[rule.0 as usize].filters.as_deref();
+        let hands_on = |rule| plan(rule).is_some_and(|plan| plan.may_reroute);
+        let has_backends = |rule| served.config.rule(rule).backends().len() > 0;
+        let may_take = |rule| {
+            let namespace = namespace_of(served.config.rule(rule).route_bytes());
+
+            !has_backends(rule)
+                && plan(rule).is_none_or(|plan| plan.options.visibility == Visibility::Public)
+                && trail.is_none_or(|trail| trail.namespace() == namespace)
+                && !self.is_matched_by(rule, path)
+        };
+
+        let is_unchecked = has_backends(matched)
+            && plan(matched).is_none_or(|plan| {
+                plan.access.is_empty()
+                    && plan.auth.policies.is_empty()
+                    && !plan.may_reroute
+                    && !plan.has_request_scripts()
+            });
+        // A file's name may contain a semicolon.
+        let keeps_parameters = !self.may_forward(matched) && has_parameters(path);
+
+        let mut taken: Option<TakenReading> = None;
+        let _ = served.try_readings(path, &mut Vec::new(), |reading| {
+            let is_possible = !keeps_parameters || has_parameters(reading);
+            let found = self.find(reading).filter(|found| is_possible && may_take(found.rule));
+            let Some(found) = found else { return Ok(()) };
+
+            let is_final = !hands_on(found.rule);
+            if is_final || taken.is_none() {
+                let keeps_spelling = is_unchecked && !is_final;
+                taken = Some(TakenReading { path: reading.to_vec(), found, keeps_spelling });
+            }
+            if is_final { Err(()) } else { Ok(()) }
+        });
+        taken
+    }
+
+    /// Whether a backend or a task may get the requests of a rule.
+    fn may_forward(&self, rule: RuleId) -> bool {
+        let plan = self.served.rule_plans[rule.0 as usize].filters.as_ref();
+
+        self.served.config.rule(rule).backends().len() > 0
+            || plan.is_some_and(|plan| plan.destinations.has_handoffs() || plan.enqueue.is_some())
+    }
+
+    /// Whether a rule may deliver a reading of the request's path. StaticFiles redirects a path with
+    /// repeated slashes.
+    fn may_deliver_reading(&self, rule: RuleId) -> bool {
+        let plan = self.served.rule_plans[rule.0 as usize].filters.as_ref();
+        let has_repeated_slashes = self.request.path.windows(2).any(|pair| pair == b"//");
+
+        self.may_forward(rule)
+            || plan.is_some_and(|plan| plan.serves_files()) && !has_repeated_slashes
+    }
+}
+
+/// Whether a path has a semicolon, in either spelling.
+pub(crate) fn has_parameters(path: &[u8]) -> bool {
+    Alias::of(path).contains(&Alias::WithoutParameters)
+}

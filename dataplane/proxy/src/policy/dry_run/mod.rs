@@ -1,0 +1,315 @@
+//! Dry runs: a backend or a file gets a path only if the same request for that path would not be
+//! refused.
+//!
+//! While a request passes its rules, `paths` collects what a backend or a file may get in place of the
+//! client's path. Before the request is delivered, `walk` takes each such path through the real filters
+//! on scratch state. That charges no limit, stores no task, writes no key and asks no service. `phase`
+//! joins both to the request.
+//!
+//! | the walk ends in | a reading | a built path |
+//! | --- | --- | --- |
+//! | a backend or a file | passes | passes |
+//! | a redirect or a success | gets that response | passes |
+//! | a status from 400, an error, a signed Enqueue | gets that response | gets 403 |
+//! | a script's response, a denial by a policy | gets 403 | gets 403 |
+//!
+//! A refusal does not count if the same filter also refuses a *baseline*: the path as it was sent, as a
+//! catch-all does, or the fixed text of the rewrite. Policies and the scripts of other rules get no
+//! such exemption.
+
+#![forbid(unsafe_code)]
+
+mod paths;
+mod phase;
+mod walk;
+
+use std::borrow::Cow;
+use std::net::IpAddr;
+use std::task::Poll;
+
+use base::time::Now;
+use routing::config::{MAX_SEGMENTS, RuleId};
+
+use super::destinations::Overlap;
+use super::judged_paths::JudgedPaths;
+use crate::error::ProxyError;
+use crate::exchange::{ExchangeId, Wait};
+use crate::files::Lookup;
+use crate::filter::Services;
+use crate::path_readings::has_parameters;
+use crate::rule_phases::PhaseContext;
+use crate::views::ClientRequest;
+use paths::Candidate;
+pub(crate) use paths::{FilterId, OtherPaths, PathKind};
+pub(crate) use phase::{HeldDryRuns, judge_pending};
+pub(crate) use walk::End;
+use walk::{Place, Walk};
+
+/// What a request is about to be delivered to.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Delivery {
+    /// A backend, a task or the response cache.
+    #[default]
+    Backend,
+    File,
+}
+
+/// The real request, as its dry runs need it.
+pub(crate) struct Subject<'a> {
+    pub(crate) paths: &'a JudgedPaths<'a>,
+    pub(crate) request: ClientRequest<'a>,
+    pub(crate) delivery: Delivery,
+    /// The position of the backend that was chosen before the filters ran, if any.
+    pub(crate) backend: Option<usize>,
+    pub(crate) client_ip: IpAddr,
+    pub(crate) peer_ip: IpAddr,
+    pub(crate) exchange: ExchangeId,
+    pub(crate) now: Now,
+    /// `None` in `corelane explain request`, which runs no scripts.
+    pub(crate) phase: Option<&'a PhaseContext<'a>>,
+}
+
+/// The other paths of one request, and the progress of their dry runs.
+#[derive(Debug, Default)]
+pub(crate) struct DryRuns {
+    pub(crate) paths: OtherPaths,
+    walk: Walk,
+    /// What the walk waits for, if it has begun and not ended.
+    wait: Option<Wait>,
+    /// The refusal of the current path, while its baselines are walked.
+    refusal: Option<Refusal>,
+}
+
+/// The end of a walk that the request does not pass.
+#[derive(Debug)]
+struct Refusal {
+    end: End,
+    /// The rule in which the walk has begun.
+    rule: RuleId,
+    place: Place,
+    /// The number of baselines that have been tried.
+    baselines: usize,
+}
+
+impl DryRuns {
+    /// Begins or continues the dry runs of the pending paths. After an error, the refused path stays
+    /// the first pending one. While the result is pending, `self.wait` says what for.
+    pub(crate) fn advance(
+        &mut self,
+        subject: &Subject<'_>,
+        services: &mut Services,
+    ) -> Poll<Result<(), End>> {
+        let Self { paths, walk, wait, refusal } = self;
+
+        while let Some(candidate) = paths.first_pending() {
+            if wait.take().is_none() {
+                let start = match refusal {
+                    Some(refusal) => refusal.next_baseline(subject, &candidate),
+                    None => {
+                        subject.first_rule(&candidate).map(|rule| (rule, candidate.path.into()))
+                    }
+                };
+
+                let Some((rule, path)) = start else {
+                    if let Some(refusal) = refusal.take() {
+                        return Poll::Ready(Err(refusal.end));
+                    }
+                    paths.pass_first();
+                    continue;
+                };
+                walk.begin(subject, rule, &path);
+            }
+
+            let end = match walk.advance(subject, &candidate, services) {
+                Ok(end) => end,
+                Err(reason) => {
+                    *wait = Some(reason);
+                    return Poll::Pending;
+                }
+            };
+
+            let is_passed = match refusal {
+                // A policy that denies a baseline says nothing about the filter in question.
+                Some(_) if matches!(end, End::Denied(_)) => false,
+                _ if end.is_final() => {
+                    *refusal = None;
+                    return Poll::Ready(Err(end));
+                }
+                Some(refusal) => refusal.is_repeated_by(&end, walk.place(), candidate.kind),
+                None if !end.refuses(candidate.kind) => true,
+                None => {
+                    let rule = walk.first_rule();
+                    *refusal = Some(Refusal { end, rule, place: walk.place(), baselines: 0 });
+                    false
+                }
+            };
+
+            if is_passed {
+                *refusal = None;
+                paths.pass_first();
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Whether the dry runs wait for the lookup of a file or for a script.
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.wait.is_some()
+    }
+
+    /// Gives the dry run the result of the lookup that it waits for.
+    pub(crate) fn receive_lookup(&mut self, lookup: Option<Lookup>) {
+        self.walk.receive_lookup(lookup);
+    }
+
+    /// The path that has been refused, and its kind.
+    pub(crate) fn refused_path(&self) -> Option<(&[u8], PathKind)> {
+        self.paths.first_pending().map(|candidate| (candidate.path, candidate.kind))
+    }
+
+    /// The first path for which a script would have been asked, if the subject runs none.
+    pub(crate) fn take_path_of_skipped_script(&mut self) -> Option<Vec<u8>> {
+        self.walk.path_of_skipped_script.take()
+    }
+
+    /// The size of the texts that the buffers can hold.
+    fn capacity(&self) -> usize {
+        self.paths.capacity() + self.walk.capacity()
+    }
+
+    /// Ends the dry run that waits.
+    fn abandon_walk(&mut self) {
+        self.wait = None;
+        self.refusal = None;
+        self.walk.reset();
+    }
+}
+
+impl Refusal {
+    /// The rule and the path of the next walk that may exempt the request.
+    fn next_baseline<'p>(
+        &mut self,
+        subject: &Subject<'_>,
+        candidate: &Candidate<'p>,
+    ) -> Option<(RuleId, Cow<'p, [u8]>)> {
+        let rule = self.rule;
+
+        candidate.baselines().skip(self.baselines).find_map(|path| {
+            self.baselines += 1;
+            Some((rule, subject.baseline_within(rule, path, candidate)?))
+        })
+    }
+
+    /// Whether the walk of a baseline, which has had this `end` at `place`, exempts the request.
+    fn is_repeated_by(&self, end: &End, place: Place, kind: PathKind) -> bool {
+        // A script that cannot decide about the baseline has not refused it.
+        let is_conclusive = !matches!(end, End::Undecided) || matches!(self.end, End::Undecided);
+
+        place == self.place && end.refuses(kind) && is_conclusive
+    }
+}
+
+impl Subject<'_> {
+    /// The rule in which the dry run of a path begins. `None` if the path needs none.
+    fn first_rule(&self, candidate: &Candidate<'_>) -> Option<RuleId> {
+        let JudgedPaths { matcher, rule: own, .. } = self.paths;
+        let served = matcher.served;
+
+        if candidate.kind == PathKind::Reading {
+            return matcher.rule_of(candidate.path).filter(|_| self.may_deliver(candidate));
+        }
+        if !served.has_destination(*own) {
+            return None;
+        }
+
+        let matched = matcher.rule_of(candidate.path);
+        let rule = match candidate.is_for_own_scripts {
+            true => Some(*own).filter(|_| matched != Some(*own))?,
+            false => matched?,
+        };
+
+        let plan = served.rule_plans[rule.0 as usize].filters.as_deref();
+        let has_other_scripts =
+            || plan.is_some_and(|plan| plan.has_request_scripts()) && !self.paths.has_visited(rule);
+        let can_refuse = plan.is_some_and(|plan| plan.has_request_hooks)
+            || served.config.rule(rule).backends().len() == 0;
+        let is_exempt = plan.is_some_and(|plan| plan.options.is_client_path_only)
+            && (candidate.is_rewritten || !has_other_scripts());
+        if !can_refuse || is_exempt {
+            return None;
+        }
+
+        // As for policies, a rule that routes requests again may hand them to the application.
+        let may_reach_application = candidate.kind == PathKind::Application
+            && plan.is_some_and(|plan| plan.may_reroute)
+            && has_other_scripts();
+        let is_protected = rule == *own
+            || may_reach_application
+            || match matcher.overlap(*own, rule, candidate.path) {
+                Overlap::Shared => true,
+                Overlap::OtherFiles => has_other_scripts(),
+                Overlap::Distinct => false,
+            };
+        is_protected.then_some(rule)
+    }
+
+    /// A baseline as a path that `rule` matches, if there is one. For the request's own rules, a fixed
+    /// text counts from the rule's directory, as `/docs/.html` in a rule for `/docs`.
+    fn baseline_within<'p>(
+        &self,
+        rule: RuleId,
+        baseline: &'p [u8],
+        candidate: &Candidate<'_>,
+    ) -> Option<Cow<'p, [u8]>> {
+        let matcher = &self.paths.matcher;
+        if matcher.is_matched_by(rule, baseline) {
+            return Some(baseline.into());
+        }
+        if candidate.kind != PathKind::Built || !self.paths.has_visited(rule) {
+            return None;
+        }
+
+        let slashes = (1..candidate.path.len()).filter(|at| candidate.path[*at] == b'/');
+        let directories = slashes.take(MAX_SEGMENTS).map(|end| &candidate.path[..end]);
+        let mut paths = directories.map(|directory| [directory, baseline].concat());
+
+        let path = paths.find(|path| matcher.is_matched_by(rule, path))?;
+        (path != candidate.path).then_some(path.into())
+    }
+
+    /// Whether the request's destination may resolve its path to this reading. A file is named by the
+    /// request's current path alone, and keeps the semicolons of that.
+    fn may_deliver(&self, reading: &Candidate<'_>) -> bool {
+        let path = self.request.path;
+
+        self.delivery == Delivery::Backend
+            || reading.baselines().next() == Some(path)
+                && has_parameters(path) == has_parameters(reading.path)
+    }
+}
+
+impl End {
+    /// The error for a refused path of this kind. `None` if the client gets the response of the walk.
+    pub(crate) fn error(&self, kind: PathKind) -> Option<ProxyError> {
+        match self {
+            Self::Unavailable(error) => Some(*error),
+            Self::Error(error) if kind == PathKind::Reading => Some(*error),
+            Self::Response(_) if kind == PathKind::Reading => None,
+            _ => Some(ProxyError::Denied),
+        }
+    }
+
+    fn refuses(&self, kind: PathKind) -> bool {
+        match self {
+            Self::Delivered => false,
+            Self::Response(response) => kind == PathKind::Reading || response.status >= 400,
+            Self::Task => kind == PathKind::Reading,
+            _ => true,
+        }
+    }
+
+    /// Whether no baseline can exempt the request.
+    fn is_final(&self) -> bool {
+        matches!(self, Self::Denied(_) | Self::Unavailable(_))
+    }
+}

@@ -1,0 +1,330 @@
+//! The paths that a backend or a file may get in place of the one that a request was matched with.
+//!
+//! They are collected through all rules of the request, since only its delivery tells the destination,
+//! and since its scripts must have run before a dry run can replay their commands.
+
+use std::convert::Infallible;
+use std::ops::Range;
+
+use crate::ActiveConfig;
+use crate::filter::{RequestEdits, RuleKey};
+use crate::policy::judged_paths::decode_unreserved;
+use crate::reroute::Trail;
+use crate::views::RequestTarget;
+
+/// A name that stands for any other one in a directory. It is the fixed text of paths that have none.
+const OTHER_NAME: &[u8] = b"_";
+
+/// Why a backend or a file may get a path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PathKind {
+    /// A backend may resolve the client's spelling to the path.
+    Reading,
+    /// A filter has built the path, or has chosen the file that the path names.
+    Built,
+    /// A FastCGI application routes the request by the path.
+    Application,
+}
+
+/// A filter, by its rule and its position among the filters of that rule and of its backend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct FilterId {
+    pub(crate) rule: RuleKey,
+    pub(crate) position: usize,
+}
+
+/// The other paths of one request. Its buffers are reused.
+#[derive(Debug, Default)]
+pub(crate) struct OtherPaths {
+    text: Vec<u8>,
+    entries: Vec<Entry>,
+    /// The number of entries whose dry runs have passed.
+    passed: usize,
+    /// The filters that have changed the request's path.
+    builders: Vec<FilterId>,
+    /// The path after the latest change in the current rule, in `text`.
+    latest: Option<Range<usize>>,
+    /// How much of the lists comes from earlier rules.
+    inherited: Lengths,
+    has_readings_of_rule: bool,
+    /// A scratch buffer.
+    alias: Vec<u8>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Lengths {
+    text: usize,
+    entries: usize,
+    builders: usize,
+}
+
+/// A [`Candidate`], with its texts as ranges.
+#[derive(Clone, Debug)]
+struct Entry {
+    kind: PathKind,
+    path: Range<usize>,
+    baselines: Range<usize>,
+    builder: Option<FilterId>,
+    is_rewritten: bool,
+    is_for_own_scripts: bool,
+}
+
+/// A path that needs a dry run.
+pub(super) struct Candidate<'a> {
+    pub(super) kind: PathKind,
+    pub(super) path: &'a [u8],
+    /// The baselines, each on a line.
+    baselines: &'a [u8],
+    /// The filter that has built this path.
+    pub(super) builder: Option<FilterId>,
+    /// All filters that have changed the request's path. Empty for a reading.
+    pub(super) builders: &'a [FilterId],
+    /// Whether the path is more than the client's with the name of an index file or a sibling.
+    pub(super) is_rewritten: bool,
+    /// Whether only the scripts of the request's rule are asked, whichever rule matches the path.
+    pub(super) is_for_own_scripts: bool,
+}
+
+impl<'a> Candidate<'a> {
+    /// The paths whose refusal by the same filter exempts the request. The first is the path by which
+    /// its rule was matched.
+    pub(super) fn baselines(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        self.baselines.split(|byte| *byte == b'\n').filter(|path| !path.is_empty())
+    }
+}
+
+impl Entry {
+    fn new(kind: PathKind, baselines: Range<usize>) -> Self {
+        Self {
+            kind,
+            path: 0..0,
+            baselines,
+            builder: None,
+            is_rewritten: true,
+            is_for_own_scripts: false,
+        }
+    }
+}
+
+impl OtherPaths {
+    /// Adds the readings of the path by which the current rule was matched, once. `preserved` is its
+    /// received spelling, if the backend gets that.
+    pub(crate) fn add_readings(
+        &mut self,
+        served: &ActiveConfig,
+        path: &[u8],
+        preserved: Option<&[u8]>,
+    ) {
+        if std::mem::replace(&mut self.has_readings_of_rule, true) {
+            return;
+        }
+
+        let entry = Entry::new(PathKind::Reading, self.push_baselines(path, &[]));
+        self.push_readings(served, &entry, path);
+
+        if let Some(spelling) = preserved.map(decode_unreserved) {
+            let mut segments = spelling.split(|byte| *byte == b'/');
+            if segments.any(|segment| matches!(segment, b"." | b"..")) {
+                self.push(&entry, &spelling);
+            }
+            self.push_readings(served, &entry, &spelling);
+        }
+    }
+
+    /// Adds the path in `edits`, if the filter `builder` has changed it. `sent` is the path with which
+    /// the request has reached its rule.
+    pub(crate) fn add_rewrite(
+        &mut self,
+        served: &ActiveConfig,
+        sent: &[u8],
+        edits: &mut RequestEdits,
+        builder: FilterId,
+    ) {
+        let path = RequestTarget::parse(&edits.target).path;
+
+        if !path.is_empty() && path != self.latest_path(sent) {
+            if !edits.is_literal_path && path != sent {
+                let baselines = self.push_baselines(sent, &[&edits.fixed_path]);
+                let entry =
+                    Entry { builder: Some(builder), ..Entry::new(PathKind::Built, baselines) };
+                self.push_with_readings(served, &entry, path);
+            }
+
+            self.builders.push(builder);
+            self.latest = Some(self.push_text(path));
+        }
+        edits.fixed_path.clear();
+    }
+
+    /// Adds the own `path` of the file that a filter has chosen: an index file, the original of a
+    /// compressed sibling, or a script.
+    pub(crate) fn add_file(
+        &mut self,
+        served: &ActiveConfig,
+        sent: &[u8],
+        edits: &RequestEdits,
+        path: &[u8],
+    ) {
+        if edits.is_literal_path {
+            return;
+        }
+
+        let (directory, name) = split_name(path);
+        let is_index = self.latest_path(sent).ends_with(b"/");
+        let fixed_text = if is_index { [b"/", name] } else { [directory, OTHER_NAME] };
+
+        let baselines = self.push_baselines(sent, &fixed_text);
+        let is_rewritten = !edits.target.is_empty();
+        let entry = Entry { is_rewritten, ..Entry::new(PathKind::Built, baselines) };
+        self.push_with_readings(served, &entry, path);
+    }
+
+    /// Adds the `path` by which a FastCGI application routes the request. `has_scripts` says that the
+    /// request's rule has some, which guard the whole application.
+    pub(crate) fn add_application_path(
+        &mut self,
+        served: &ActiveConfig,
+        sent: &[u8],
+        path: &[u8],
+        has_scripts: bool,
+    ) {
+        let baselines = self.push_baselines(sent, &[b"/", OTHER_NAME]);
+        let entry = Entry::new(PathKind::Application, baselines);
+        self.push_with_readings(served, &entry, path);
+
+        if has_scripts {
+            self.push_with_readings(served, &Entry { is_for_own_scripts: true, ..entry }, path);
+        }
+    }
+
+    /// Keeps the paths that still matter after the step that `trail` has just taken.
+    pub(crate) fn leave_rule(&mut self, trail: &Trail) {
+        // Readings stay until they have passed, since a front controller gets the client's spelling. A
+        // built path stays if the next rule gets it unmatched, and is judged again for that destination.
+        let keeps_built_paths = trail.has_unmatched_path() && !trail.is_path_literal();
+        let mut unpassed = (0..).map(|position| position >= self.passed);
+        self.entries.retain(|entry| {
+            let is_pending = unpassed.next() == Some(true);
+            if entry.kind == PathKind::Reading { is_pending } else { keeps_built_paths }
+        });
+        if !keeps_built_paths {
+            self.builders.clear();
+        }
+
+        self.latest = None;
+        if let Some((path, fixed_text)) = trail.error_path().filter(|_| keeps_built_paths) {
+            let entry = Entry::new(PathKind::Built, self.push_text(fixed_text));
+            self.push(&entry, path);
+        }
+
+        self.inherited = Lengths {
+            text: self.text.len(),
+            entries: self.entries.len(),
+            builders: self.builders.len(),
+        };
+        self.restart_rule();
+    }
+
+    /// Forgets what the current rule has added, since its filters begin again.
+    pub(super) fn restart_rule(&mut self) {
+        self.text.truncate(self.inherited.text);
+        self.entries.truncate(self.inherited.entries);
+        self.builders.truncate(self.inherited.builders);
+
+        self.passed = 0;
+        self.latest = None;
+        self.has_readings_of_rule = false;
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.inherited = Lengths::default();
+        self.restart_rule();
+    }
+
+    /// The size of the texts that the buffers can hold.
+    pub(super) fn capacity(&self) -> usize {
+        self.text.capacity() + self.alias.capacity()
+    }
+
+    pub(super) fn has_pending(&self) -> bool {
+        self.passed < self.entries.len()
+    }
+
+    pub(super) fn first_pending(&self) -> Option<Candidate<'_>> {
+        let entry = self.entries.get(self.passed)?;
+
+        Some(Candidate {
+            kind: entry.kind,
+            path: &self.text[entry.path.clone()],
+            baselines: &self.text[entry.baselines.clone()],
+            builder: entry.builder,
+            builders: if entry.kind == PathKind::Reading { &[] } else { &self.builders },
+            is_rewritten: entry.is_rewritten,
+            is_for_own_scripts: entry.is_for_own_scripts,
+        })
+    }
+
+    pub(super) fn pass_first(&mut self) {
+        self.passed += 1;
+    }
+
+    fn latest_path<'a>(&'a self, sent: &'a [u8]) -> &'a [u8] {
+        self.latest.clone().map_or(sent, |range| &self.text[range])
+    }
+
+    /// Stores the baselines of a new path: `sent`, the path from which it was built, and the parts of a
+    /// fixed text. The second has its own dry run, and so passes its exemptions on.
+    fn push_baselines(&mut self, sent: &[u8], fixed_text: &[&[u8]]) -> Range<usize> {
+        let start = self.push_text(sent).start;
+
+        if let Some(latest) = self.latest.clone() {
+            self.text.push(b'\n');
+            self.text.extend_from_within(latest);
+        }
+
+        self.text.push(b'\n');
+        fixed_text.iter().for_each(|part| self.text.extend_from_slice(part));
+        start..self.text.len()
+    }
+
+    fn push_with_readings(&mut self, served: &ActiveConfig, entry: &Entry, path: &[u8]) {
+        self.push(entry, path);
+        self.push_readings(served, entry, path);
+    }
+
+    fn push_readings(&mut self, served: &ActiveConfig, entry: &Entry, path: &[u8]) {
+        let mut alias = std::mem::take(&mut self.alias);
+        let Ok(()) = served.try_readings::<Infallible>(path, &mut alias, |reading| {
+            self.push(entry, reading);
+            Ok(())
+        });
+        self.alias = alias;
+    }
+
+    /// Adds `entry` with this path, unless it has that already or the path is the request's own.
+    fn push(&mut self, entry: &Entry, path: &[u8]) {
+        let sent = self.text[entry.baselines.clone()].split(|byte| *byte == b'\n').next();
+        let is_known = |other: &Entry| {
+            other.baselines == entry.baselines
+                && other.is_for_own_scripts == entry.is_for_own_scripts
+                && self.text[other.path.clone()] == *path
+        };
+
+        let is_own_reading = entry.kind == PathKind::Reading && sent == Some(path);
+        if !is_own_reading && !self.entries.iter().any(is_known) {
+            let path = self.push_text(path);
+            self.entries.push(Entry { path, ..entry.clone() });
+        }
+    }
+
+    fn push_text(&mut self, text: &[u8]) -> Range<usize> {
+        let start = self.text.len();
+        self.text.extend_from_slice(text);
+        start..self.text.len()
+    }
+}
+
+/// Splits a path after its last slash.
+fn split_name(path: &[u8]) -> (&[u8], &[u8]) {
+    path.split_at(path.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1))
+}
