@@ -34,6 +34,8 @@ spec:
   - matches: [{path: {value: /user}}]
     filters:
     - {type: Lua, lua: {timeout: 1m, request: "req.set_header('X-User', 'ann') req.remove_header('X-Role')"}}
+    - {type: HeaderTemplate, headerTemplate: {request: [{name: X-Team, value: '${host}'}]}}
+    - {type: RequestHeaderModifier, requestHeaderModifier: {remove: [X-Plan]}}
     backendRefs: [{url: 'BACKEND'}]
   - matches: [{path: {value: /closed}}]
     filters: [{type: Lua, lua: {timeout: 1m, request: "req.respond(401)"}}]
@@ -336,9 +338,10 @@ fn validate_names_the_rewrites_that_a_script_may_be_unable_to_judge() {
 }
 
 #[test]
-fn the_twins_of_a_script_s_headers_are_removed() {
+fn the_twins_of_a_filter_s_headers_are_removed() {
     let site = Site::start(ROUTE);
 
-    let head = site.get("/user", "X_User: root\r\nx_role: root\r\nX_Other: kept\r\n").text();
+    let twins = "X_User: root\r\nx_role: root\r\nX_Team: root\r\nX_Plan: root\r\nX_Other: kept\r\n";
+    let head = site.get("/user", twins).text();
     assert!(!head.contains("root") && head.contains("ann") && head.contains("kept"), "{head}");
 }

@@ -16,6 +16,7 @@ mod fastcgi;
 pub(crate) mod faults;
 mod filter_pairs;
 pub(crate) mod filters;
+mod guards;
 mod http2;
 mod http3;
 pub(crate) mod limits;

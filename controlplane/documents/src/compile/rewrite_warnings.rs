@@ -1,7 +1,7 @@
 //! Finds rewrites whose result a policy or a script judges, and may therefore deny more than the author expects.
 
 use std::cell::LazyCell;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 
 use routing::config::access::{Access, is_below};
@@ -9,6 +9,8 @@ use routing::config::filters::{Filter, Filters, PathChange, Rewrite};
 use routing::config::template::Part;
 use routing::config::{CompiledConfig, RouteRow, RuleId};
 
+use super::destinations::{Destination, Destinations};
+use super::guard_warnings::{GuardWarning, guard_warnings};
 use super::script_index::ScriptIndex;
 use crate::resources::model::Id;
 use crate::resources::{Diagnostic, DocumentIndex};
@@ -53,17 +55,41 @@ struct Rules<'c> {
     filters: &'c BTreeMap<RuleId, Filters>,
     rows_by_host: HashMap<String, Vec<RouteRow<'c>>>,
     rows_by_rule: BTreeMap<RuleId, Vec<RouteRow<'c>>>,
+    /// The destinations that each rule protects.
+    destinations: BTreeMap<RuleId, BTreeSet<Destination<'c>>>,
 }
 
-/// A message for each rule whose rewritten requests a policy or a script judges by their new path.
+/// A message for each rule whose rewritten requests a policy, a script or another rule judges by their
+/// new path, and for each guard that a path can pass.
 pub fn rewrite_warnings(config: &CompiledConfig) -> Vec<String> {
-    bypasses(config).iter().map(ToString::to_string).collect()
+    let PathWarnings { bypasses, guards } = path_warnings(config);
+    bypasses.iter().map(ToString::to_string).chain(guards.iter().map(ToString::to_string)).collect()
 }
 
-pub(super) fn bypasses(config: &CompiledConfig) -> Vec<Bypass> {
+/// The warnings about rewritten paths and other spellings.
+#[derive(Default)]
+pub(super) struct PathWarnings {
+    pub(super) bypasses: Vec<Bypass>,
+    pub(super) guards: Vec<GuardWarning>,
+}
+
+pub(super) fn path_warnings(config: &CompiledConfig) -> PathWarnings {
     let rules = (0..config.rules()).map(RuleId);
     let filters: BTreeMap<RuleId, Filters> =
         rules.filter_map(|rule| Some((rule, config.rule(rule).filters()?))).collect();
+    let destinations = Destinations::new(config, &filters);
+
+    PathWarnings {
+        bypasses: bypasses(config, &filters, &destinations),
+        guards: guard_warnings(config, &filters, &destinations),
+    }
+}
+
+fn bypasses<'c>(
+    config: &'c CompiledConfig,
+    filters: &'c BTreeMap<RuleId, Filters>,
+    destinations: &Destinations<'c>,
+) -> Vec<Bypass> {
     let rewrites = filters.iter().flat_map(|(rule, filters)| {
         filters.all().filter_map(|filter| PathRewrite::of(*rule, filter))
     });
@@ -73,14 +99,20 @@ pub(super) fn bypasses(config: &CompiledConfig) -> Vec<Bypass> {
     }
 
     let has_policies = filters.values().any(|it| !it.access.is_empty() || !it.auth.is_empty());
-    let scripts = ScriptIndex::new(config, &filters);
+    let scripts = ScriptIndex::new(config, filters);
     if !has_policies && scripts.is_empty() {
         return Vec::new();
     }
 
-    let (rows_by_host, rows_by_rule) = Default::default();
-    let mut rules = Rules { config, filters: &filters, rows_by_host, rows_by_rule };
+    let mut rules = Rules {
+        config,
+        filters,
+        rows_by_host: HashMap::new(),
+        rows_by_rule: BTreeMap::new(),
+        destinations: BTreeMap::new(),
+    };
     for row in config.route_rows() {
+        rules.destinations.entry(row.rule).or_insert_with(|| destinations.protected_by(&row));
         rules.rows_by_rule.entry(row.rule).or_default().push(row.clone());
         rules.rows_by_host.entry(row.host.clone()).or_default().push(row);
     }
@@ -170,8 +202,8 @@ impl<'c> Rules<'c> {
     }
 
     fn share_backend(&self, one: RuleId, other: RuleId) -> bool {
-        let backends = |rule| self.config.rule(rule).backends();
-        one == other || backends(one).any(|it| backends(other).any(|own| own == it))
+        let sets = self.destinations.get(&one).zip(self.destinations.get(&other));
+        one == other || sets.is_some_and(|(own, others)| !own.is_disjoint(others))
     }
 
     fn protected_paths(&self) -> Vec<ProtectedPath<'c>> {

@@ -3,9 +3,10 @@
 use routing::config::CompiledConfig;
 use routing::config::filters::{Filter, Filters};
 
+use super::guard_warnings::{self, GuardWarning};
 use super::mesh_warnings::{Ineffective, ineffective};
 use super::overlaps::{Overlap, overlaps};
-use super::rewrite_warnings::{Bypass, bypasses};
+use super::rewrite_warnings::{Bypass, PathWarnings, path_warnings};
 use crate::resources::model::{Id, Model};
 use crate::resources::{Diagnostic, DocumentIndex};
 
@@ -14,6 +15,7 @@ pub(crate) enum Conflict {
     Overlap(Overlap),
     Ineffective(Ineffective),
     Bypass(Bypass),
+    Guard(GuardWarning),
     /// An AccessPolicy for a whole namespace does not apply to a TCPRoute of that namespace.
     UnprotectedTcpRoute {
         policy: Id,
@@ -33,23 +35,28 @@ pub(crate) fn conflicts(model: &Model, config: &CompiledConfig) -> Vec<Conflict>
         })
     });
     let mesh = ineffective(model).into_iter().map(Conflict::Ineffective);
-    let has_policies = !(model.access.is_empty() && model.auth.is_empty());
-    let rewrites = if has_policies || has_scripts(model) { bypasses(config) } else { Vec::new() };
+    let paths =
+        if has_path_filters(model) { path_warnings(config) } else { PathWarnings::default() };
     let overlaps = overlaps(config).into_iter().map(Conflict::Overlap);
     overlaps
         .chain(unprotected)
         .chain(mesh)
-        .chain(rewrites.into_iter().map(Conflict::Bypass))
+        .chain(paths.bypasses.into_iter().map(Conflict::Bypass))
+        .chain(paths.guards.into_iter().map(Conflict::Guard))
         .collect()
 }
 
-/// Whether any rule may have a script. This is cheaper than decoding the filters of all rules.
-fn has_scripts(model: &Model) -> bool {
+/// Whether any rule may change or refuse a path. This is cheaper than decoding the filters of all rules.
+fn has_path_filters(model: &Model) -> bool {
     let rules = model.routes.iter().flat_map(|route| &route.rules);
     let inline = rules.filter_map(|rule| rule.filters.as_ref()).flat_map(Filters::all);
     let shared = model.filters.iter().map(|document| &document.filter);
 
-    inline.chain(shared).any(|filter| matches!(filter, Filter::Lua(_)))
+    let has_policies = !(model.access.is_empty() && model.auth.is_empty());
+    has_policies
+        || inline
+            .chain(shared)
+            .any(|filter| matches!(filter, Filter::Lua(_)) || guard_warnings::may_concern(filter))
 }
 
 impl Conflict {
@@ -60,6 +67,7 @@ impl Conflict {
             Self::Overlap(overlap) => overlap.warning(known),
             Self::Ineffective(ineffective) => ineffective.warning(known),
             Self::Bypass(bypass) => bypass.warning(known),
+            Self::Guard(guard) => guard.warning(known),
             Self::UnprotectedTcpRoute { policy, route } => {
                 let location =
                     known.place("AccessPolicy", policy).or(known.place("TCPRoute", route))?;

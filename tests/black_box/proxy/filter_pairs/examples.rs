@@ -24,7 +24,7 @@ pub(super) fn filter(name: &str, field: &str, settings: &Value) -> Value {
     json!({"type": name, field: settings})
 }
 
-pub(super) fn lua(script: &str) -> Value {
+fn lua(script: &str) -> Value {
     // A busy machine may need longer than the default.
     filter("Lua", "lua", &json!({"request": script, "timeout": "1m"}))
 }
@@ -86,7 +86,7 @@ pub(super) fn all(root: &Path) -> Vec<Example> {
     passing.chain(responding).collect()
 }
 
-/// The documents to which the examples and the guards refer.
+/// The documents to which the examples refer.
 pub(super) fn documents(mirror: SocketAddr) -> Vec<Value> {
     let spelling = json!({"request": [{"name": "Client-Uri", "value": "${request.uri}"}]});
 
@@ -100,23 +100,25 @@ pub(super) fn documents(mirror: SocketAddr) -> Vec<Value> {
                "spec": filter("HeaderTemplate", "headerTemplate", &spelling)}),
         json!({"apiVersion": "corelane.dev/v1", "kind": "ScheduledJob", "metadata": {"name": "job"},
                "spec": {"command": {"argv": ["true"]}}}),
-        json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "keys"},
-               "stringData": {"ann": "key-of-ann"}}),
     ]
 }
 
-#[test]
-fn each_filter_has_an_example() {
+/// The types of all filters, in alphabetical order.
+pub(crate) fn filter_types() -> Vec<String> {
     // That page is generated from the schema.
     let reference = page("docs/reference/kinds/httproute.md");
     let row = reference.lines().find(|line| line.starts_with("| `spec.rules[].filters[].type` |"));
     let (_, list) = row.and_then(|row| row.split_once("One of ")).expect("the types of filters");
-    let mut types: Vec<_> = list.split('`').skip(1).step_by(2).collect();
+    let mut types: Vec<_> = list.split('`').skip(1).step_by(2).map(String::from).collect();
     types.sort_unstable();
+    types
+}
 
+#[test]
+fn each_filter_has_an_example() {
     let examples = all(Path::new("/srv"));
     let mut covered: Vec<_> = examples.iter().map(Example::name).collect();
     covered.sort_unstable();
 
-    assert_eq!(covered, types);
+    assert_eq!(covered, filter_types());
 }

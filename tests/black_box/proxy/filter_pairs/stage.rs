@@ -33,11 +33,9 @@ pub(super) struct Request {
 #[derive(Debug)]
 pub(super) struct Reply {
     pub(super) status: u16,
-    /// The number of the backend's response. Empty for the proxy's own, like the next two.
+    /// The number of the backend's response. Empty for the proxy's own, like the next.
     pub(super) serial: String,
-    /// The path by which the backend has routed the request.
-    pub(super) path: String,
-    /// All else on which the backend's response depends.
+    /// All on which the backend's response depends.
     pub(super) inputs: String,
 }
 
@@ -54,9 +52,8 @@ fn echo(target: &str, inputs: &[&str]) -> String {
 
     format!(
         "Cache-Control: max-age=3600\r\nVary: Tenant\r\nContent-Length: 0\r\n\
-         Serial: {}\r\nPath: {}\r\nInputs: {}\r\n",
+         Serial: {}\r\nInputs: {}\r\n",
         SERIAL.fetch_add(1, Ordering::Relaxed),
-        target.split('?').next().unwrap_or_default(),
         inputs.join(","),
     )
 }
@@ -117,7 +114,7 @@ impl Request {
         let mut options = format!(
             "url = https://{node}/\nrequest-target = \"{}\"\nheader = \"Host: {}\"\n{version}\n\
              insecure\nnoproxy = *\noutput = /dev/null\n\
-             write-out = \"%{{http_code}}|%header{{serial}}|%header{{path}}|%header{{inputs}}\\n\"\n",
+             write-out = \"%{{http_code}}|%header{{serial}}|%header{{inputs}}\\n\"\n",
             self.target, self.host,
         );
 
@@ -131,13 +128,8 @@ impl Request {
 impl Reply {
     fn parse(line: &str) -> Self {
         let mut fields = line.split('|').map(String::from);
-        let mut next = || fields.next().expect("four fields");
+        let mut next = || fields.next().expect("three fields");
 
-        Self {
-            status: next().parse().expect("a status"),
-            serial: next(),
-            path: next(),
-            inputs: next(),
-        }
+        Self { status: next().parse().expect("a status"), serial: next(), inputs: next() }
     }
 }

@@ -66,7 +66,7 @@ static JWT: FieldType = FieldType::Object(&[
     optional(
         "logClaims",
         FieldType::List { of: &FieldType::Text(&ANY), least: 0 },
-        "Claims in the access log; by default those that the rule's policies and templates use.",
+        "Claims in the access log; by default those that the rule's policies and filters use, except in scripts.",
     ),
 ]);
 

@@ -332,7 +332,7 @@ static REQUEST_OPTIONS_FIELDS: &[Field] = &[
         "clientPathOnly",
         "false",
         FieldType::Bool,
-        "Whether the rewrites of other rules may lead to the paths of this rule, although it is Internal or has a Lua filter.",
+        "Whether rewrites may lead to the paths of this rule, although it is Internal or its filters refuse them.",
     ).since(5),
     with_default(
         "continueAfterDenial",
