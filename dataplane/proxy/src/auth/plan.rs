@@ -6,10 +6,10 @@ use credentials::{AuthInputs, Credentials, TokenError, TokenVerifier};
 use http_codec::write::is_same_name;
 use routing::config::auth::{Auth, Issuer};
 use routing::config::declaration::Action;
-use routing::config::filters::{Filter, Filters};
+use routing::config::filters::Filters;
 use routing::config::input::Key;
 use routing::config::limits::Condition;
-use routing::config::template::{Part, Variable};
+use routing::config::template::Variable;
 use routing::config::{BackendId, CompiledConfig, KeyPart, RuleView};
 
 use super::Rejection;
@@ -128,16 +128,16 @@ impl RuleAuth {
                 && self.policies.iter().zip(&other.policies).all(is_same)
     }
 
-    /// The first AuthPolicy of this rule that is not also in `passed`, the policies of the rule
+    /// The AuthPolicies of this rule that are not also in `passed`, the policies of the rule
     /// that the request was routed by. The request could evade such a policy. Optional policies
     /// count only if they use forward authentication, and those with `clientPathOnly` not if the
     /// path `is_derived` from the client's.
-    pub(crate) fn first_missing_in(
-        &self,
-        passed: Option<&Self>,
+    pub(crate) fn missing_in<'a>(
+        &'a self,
+        passed: Option<&'a Self>,
         is_derived: bool,
-    ) -> Option<&AuthPlan> {
-        self.policies.iter().find(|AuthPlan { config, .. }| {
+    ) -> impl Iterator<Item = &'a AuthPlan> {
+        self.policies.iter().filter(move |AuthPlan { config, .. }| {
             let mut passed = passed.iter().flat_map(|it| &it.policies);
             (!config.is_optional || config.forward.is_some())
                 && !(is_derived && config.is_client_path_only)
@@ -196,7 +196,7 @@ impl AuthPlan {
     }
 }
 
-/// The claims that a rule's AccessPolicies, limits and header templates name.
+/// The claims that a rule's AccessPolicies, limits and filters name. Those of scripts are not known.
 fn used_claims(filters: &Filters, config: &CompiledConfig, rule: RuleView<'_>) -> Vec<String> {
     let rules = filters.access.iter().flat_map(|access| &access.rules);
     let mut names: Vec<_> = rules.flat_map(|it| &it.claims).map(|(name, _)| name.clone()).collect();
@@ -210,13 +210,11 @@ fn used_claims(filters: &Filters, config: &CompiledConfig, rule: RuleView<'_>) -
             _ => None,
         }));
     }
-    for filter in filters.all() {
-        let Filter::HeaderTemplate(headers) = filter else { continue };
-        let parts = headers.request.iter().chain(&headers.response).flat_map(|(_, it)| &it.0);
-        names.extend(parts.filter_map(|part| match part {
-            Part::Variable(Variable::Claim(name)) => Some(name.clone()),
-            _ => None,
-        }));
-    }
+
+    let variables = filters.declarations().flat_map(|declaration| declaration.reads);
+    names.extend(variables.filter_map(|variable| match variable {
+        Variable::Claim(name) => Some(name),
+        _ => None,
+    }));
     names
 }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use base::time::Now;
-use http_codec::write::is_same_name;
 use routing::config::template::Variable;
 use routing::identity::Pairs;
 
@@ -15,7 +14,7 @@ use super::log::LogBudget;
 use super::replay::{CallLog, LogAccess, Replayed};
 use super::runtime::VariableNames;
 use super::state::RequestScripts;
-use super::{COOKIE_VARIABLE, Lua};
+use super::{COOKIE_VARIABLE, EXACT_PATH, Lua};
 use crate::body_stream::Source;
 use crate::cache::Lines;
 use crate::error::ProxyError;
@@ -50,7 +49,7 @@ pub(super) struct PathReads {
 }
 
 /// The state in which a run has begun, from which a trial run makes the same choices.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct RunStart {
     /// The seed of `math.random`.
     pub(super) seed: u64,
@@ -76,6 +75,8 @@ pub(super) struct ScriptEdits {
 /// The functions of a request script.
 pub(super) struct RequestHost<'a> {
     pub(super) request: ClientRequest<'a>,
+    /// The value of `path.exact`: the path of the real run, also in a trial run.
+    pub(super) exact_path: &'a [u8],
     /// The body, if the filter has `readBody`.
     pub(super) body: Option<&'a [u8]>,
     pub(super) scripts: &'a RequestScripts,
@@ -120,6 +121,10 @@ impl ScriptEdits {
     /// Whether the script lets the request continue with its path.
     pub(super) fn lets_pass(&self) -> bool {
         matches!(self.decision, Decision::Continue) && self.path.is_empty()
+    }
+
+    pub(super) fn sets_path(&self) -> bool {
+        !self.path.is_empty()
     }
 
     /// Whether both runs send the request to the same rule, and change the same parts of it. The
@@ -237,6 +242,7 @@ impl Host for RequestHost<'_> {
                 arguments.none()?;
                 return Ok(Returned::Integer(self.log.time(self.now.unix_seconds() as i64)));
             }
+            ScriptFunction::SignedText => return self.signed_text(arguments, text),
             ScriptFunction::SetHeader => {
                 let (name, value) = arguments.name_and_value()?;
                 self.change_header(name, value)?;
@@ -303,6 +309,11 @@ pub(super) fn read_for_script(
 
 impl RequestHost<'_> {
     fn get(&mut self, name: &[u8], text: &mut Vec<u8>) -> Result<Returned, CallError> {
+        if name == EXACT_PATH.as_bytes() {
+            text.extend_from_slice(self.exact_path);
+            return Ok(Returned::Text);
+        }
+
         let variable = self.variables.get(name)?;
         let exists = read_for_script(variable, &self.request, text);
 
@@ -311,6 +322,27 @@ impl RequestHost<'_> {
         self.edits.reads.uri |= *variable == Variable::RequestUri;
 
         Ok(if exists { Returned::Text } else { Returned::Nil })
+    }
+
+    /// Precedes `hash.hmac_sha256`. Returns the text that a trial run signs in place of its own.
+    fn signed_text(
+        &mut self,
+        arguments: Arguments<'_>,
+        original: &mut Vec<u8>,
+    ) -> Result<Returned, CallError> {
+        let (key, text) = arguments.name_and_value()?;
+        let text = text.ok_or(CallError::Arity)?;
+
+        match &mut self.log {
+            LogAccess::Record(log) => log.signatures.record(key, text),
+            LogAccess::Replay(log, _) => {
+                if let Some(first) = log.signatures.original(key, text, &self.request) {
+                    original.extend_from_slice(first);
+                    return Ok(Returned::Text);
+                }
+            }
+        }
+        Ok(Returned::Nil)
     }
 
     /// Implements `req.headers`, with the lines that `req.get` finds.
@@ -334,24 +366,10 @@ impl RequestHost<'_> {
     fn change_header(&mut self, name: &[u8], value: Option<&[u8]>) -> Result<(), CallError> {
         let header = self.edits.budget.header(name, value)?;
         self.edits.headers.change(header);
-        self.remove_twins(name);
 
         // No value has a line feed.
         self.scripts.extend_cache_key(name, header.value.unwrap_or(b"\n"));
         Ok(())
-    }
-
-    /// Removes the client's headers that CGI-style backends take for `name`, such as `X_User` for
-    /// `X-User`.
-    fn remove_twins(&mut self, name: &[u8]) {
-        let ClientRequest { fields, bytes, .. } = self.request;
-        let names = fields.iter().map(|field| field.name.of(bytes));
-
-        for twin in names.filter(|other| is_same_name(other, name)) {
-            if !self.edits.headers.removes(twin) {
-                self.edits.headers.remove_original(str::from_utf8(twin).unwrap_or_default());
-            }
-        }
     }
 
     fn set_path(&mut self, path: &[u8]) -> Result<(), CallError> {
