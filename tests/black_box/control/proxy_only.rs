@@ -92,6 +92,16 @@ fn pod(dir: &Folder, hundreds: u16) -> Options {
         .fold(Options::default(), |options, (flag, value)| options.arg(flag).arg(value))
 }
 
+/// Starts pod 71. On a busy machine its first election can time out, and Kubernetes would restart it.
+fn bootstrap(dir: &Folder) -> Node {
+    let mut started = None;
+    eventually("the first pod starts", SOON, || {
+        started = Node::try_start(pod(dir, 71)).inspect_err(|reason| println!("{reason}")).ok();
+        started.is_some()
+    });
+    started.expect("a node")
+}
+
 /// The body of `/`; `None` while the node restarts.
 fn page(node: &Node) -> Option<String> {
     let response = HttpClient::try_connect(node.http[0]).ok()?.try_get("/").ok()?;
@@ -103,7 +113,7 @@ fn page(node: &Node) -> Option<String> {
 fn a_proxy_only_node_follows_a_new_cluster_once_that_has_routes() {
     Machines::new(1).on(0, || {
         let dir = Folder::new();
-        let first = Node::start_with(pod(&dir, 71));
+        let first = bootstrap(&dir);
         apply_soon(first.admin, &route("old"));
         let mut proxy = Node::start_with(pod(&dir, 72).arg("--proxy-only"));
         eventually("it has the route", SOON, || page(&proxy).as_deref() == Some("old"));
@@ -113,7 +123,7 @@ fn a_proxy_only_node_follows_a_new_cluster_once_that_has_routes() {
         eventually("the ports are free", SOON, || {
             [7100, 7101, 7180].iter().all(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
         });
-        let first = Node::start_with(pod(&dir, 71));
+        let first = bootstrap(&dir);
         eventually("it reports the new cluster", SOON, || {
             run_with(proxy.admin, &["status"], "").out.contains("cluster_replaced")
         });

@@ -74,7 +74,9 @@ impl World {
 
         let mut writer = 1;
         if kind == Survivor::SingleWithWorkers {
-            assert!(run_with(world.node(1).admin, &["cluster", "token", "--worker"], "").good);
+            eventually("the node becomes a cluster", TIMEOUT, || {
+                run_with(world.node(1).admin, &["cluster", "token", "--worker"], "").good
+            });
         } else {
             writer = world.replicate();
             let lacks_data = matches!(kind, Survivor::StaleReplica | Survivor::Spare);
