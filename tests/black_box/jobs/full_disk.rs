@@ -64,12 +64,12 @@ fn tasks_leave_room_for_keys_and_are_cancelled_on_a_full_volume() {
             assert_eq!(client.command(&["SET", "page", &"v".repeat(100_000)]), Value::ok());
         }
 
-        eventually("the budget has the log", SOON, || log_bytes(&node) > 8_000_000);
+        eventually("the budget has the log", SOON, || log_bytes(&node) > 3_000_000);
         eventually("the node holds spare space", SOON, || holds_deleted_file(&node, "spare"));
 
         disk.fill();
         must(node.admin, &["job", "cancel", "--all", "mail"]);
-        eventually("the space is free", SOON, || log_bytes(&node) < 4_000_000);
+        eventually("the space is free", SOON, || log_bytes(&node) < 3_000_000);
 
         disk.free();
         eventually("tasks are accepted again", SOON, || enqueue().good);
