@@ -73,7 +73,7 @@ causes! {
     NoIssuerKeys 401 "no_issuer_keys": "The token cannot be verified, because the keys of its issuer could not be fetched. The log has the reason.";
     AuthUnavailable 403 "auth_unavailable": "The authentication service has failed or did not respond.";
     AuthDenied 403 "auth_denied": "The authentication service does not allow this request.";
-    Denied 403 "denied": "An AccessPolicy does not allow this request.";
+    Denied 403 "denied": "A policy, a rule or a script refuses this request, or a path to which it leads.";
     Limited 429 "limited": "The request exceeds a rate limit. Retry-After has the number of seconds to wait.";
     NoBucket 503 "no_bucket": "The rate limiter has no free bucket.";
     RlsMethod 404 "rls_method": "This port serves only gRPC calls of envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit.";

@@ -153,7 +153,8 @@ impl FilterRuntime {
             Verdict::CheckPath => return Ok(FilterPause::Rewritten(filtering.lend_target())),
             Verdict::CheckFile => {
                 // The other filter that chooses a file is FastCGI, whose backend gets the request.
-                let is_served = filtering.plan.serves_files();
+                let chooser = filtering.plan.chain(filtering.backend).nth(filtering.passed);
+                let is_served = matches!(chooser, Some(Filter::StaticFiles(_)));
                 let delivery = if is_served { Delivery::File } else { Delivery::Backend };
                 return Ok(FilterPause::FileChosen(delivery));
             }
@@ -204,6 +205,10 @@ impl FilterRuntime {
                     continue;
                 }
                 Verdict::CheckPath | Verdict::Reroute if !state.request.target.is_empty() => {
+                    if let Filter::Lua(lua) = filter {
+                        lua.set_fixed_path(&mut state.request);
+                    }
+
                     let builder = FilterId { rule: plan.key, position: *passed };
                     let paths = cx.exchange.holdings.dry_runs.paths();
                     paths.add_rewrite(cx.served, cx.routed.path, &mut state.request, builder);

@@ -5,12 +5,24 @@
 
 use routing::config::reroute_filters::{Visibility, namespace_of};
 use routing::config::{PortId, RuleId};
-use routing::route::aliases::{Alias, escaped};
+use routing::route::aliases::{Alias, escaped, escaped_punctuation};
 use routing::route::{self, RouteMatch};
 
 use crate::ActiveConfig;
 use crate::matching::Forwarded;
 use crate::reroute::Trail;
+
+/// The punctuation that a URL may contain only as an escape.
+pub(crate) const ALWAYS_ESCAPED: &[u8] = b"\"<>[]^`{|}";
+
+/// Where a reading comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Spelling {
+    /// The path itself.
+    OfRequest,
+    /// A route with escapes, which may belong to another host.
+    OfRoute,
+}
 
 /// Matches one request with other paths.
 #[derive(Clone, Copy)]
@@ -42,27 +54,52 @@ impl ActiveConfig {
         &self,
         path: &[u8],
         alias: &mut Vec<u8>,
-        mut visit: impl FnMut(&[u8]) -> Result<(), E>,
+        mut visit: impl FnMut(&[u8], Spelling) -> Result<(), E>,
     ) -> Result<(), E> {
         let aliases = Alias::of(path);
         if aliases.is_empty() {
-            return self.escaped_paths.respell(path).try_for_each(|spelling| visit(&spelling));
+            return self
+                .escaped_paths
+                .respell(path)
+                .try_for_each(|it| visit(&it, Spelling::OfRoute));
         }
 
         for kind in aliases {
             kind.write(path, alias);
             if alias != path {
-                visit(alias)?;
+                visit(alias, Spelling::OfRequest)?;
             }
 
             let mut spellings = self.escaped_paths.respell(alias).filter(|it| it != path);
-            spellings.try_for_each(|spelling| visit(&spelling))?;
+            spellings.try_for_each(|it| visit(&it, Spelling::OfRoute))?;
         }
         Ok(())
     }
 }
 
 impl PathMatcher<'_> {
+    /// Like [`ActiveConfig::try_readings`], with only the readings that concern this request.
+    pub(crate) fn try_readings<E>(
+        &self,
+        path: &[u8],
+        alias: &mut Vec<u8>,
+        mut visit: impl FnMut(&[u8]) -> Result<(), E>,
+    ) -> Result<(), E> {
+        self.served.try_readings(path, alias, |reading, spelling| {
+            if self.is_relevant(reading, spelling) { visit(reading) } else { Ok(()) }
+        })
+    }
+
+    /// Whether a reading concerns this request. The spelling of a route does only if the request would
+    /// match such a route with it.
+    pub(crate) fn is_relevant(&self, reading: &[u8], spelling: Spelling) -> bool {
+        let has_escapes = |found: RouteMatch| {
+            found.path(&self.served.config).windows(3).any(|it| escaped_punctuation(it).is_some())
+        };
+
+        spelling == Spelling::OfRequest || self.find(reading).is_some_and(has_escapes)
+    }
+
     /// The rule that the request would match with `path`.
     pub(crate) fn find(&self, path: &[u8]) -> Option<RouteMatch> {
         self.served
@@ -100,7 +137,7 @@ impl PathMatcher<'_> {
 
         let needs_escapes = |spelling: &Vec<u8>| {
             let mut escapes = spelling.windows(3).filter_map(escaped);
-            escapes.any(|byte| b"\"<>[]^`{|}".contains(&byte))
+            escapes.any(|byte| ALWAYS_ESCAPED.contains(&byte))
         };
         match self.served.escaped_paths.respell(path).find(needs_escapes) {
             Some(spelling) if self.is_matched_by(rule, &spelling) => {
@@ -127,10 +164,17 @@ impl PathMatcher<'_> {
         let plan = |rule: RuleId| served.rule_plans[rule.0 as usize].filters.as_deref();
         let hands_on = |rule| plan(rule).is_some_and(|plan| plan.may_reroute);
         let has_backends = |rule| served.config.rule(rule).backends().len() > 0;
+        // The dry run tells a redirect that closes a path from one that only respells it.
+        let only_redirects = |rule| {
+            plan(rule).is_some_and(|plan| plan.may_redirect)
+                && !served.has_destination(rule)
+                && !self.may_forward(rule)
+        };
         let may_take = |rule| {
             let namespace = namespace_of(served.config.rule(rule).route_bytes());
 
             !has_backends(rule)
+                && !only_redirects(rule)
                 && plan(rule).is_none_or(|plan| plan.options.visibility == Visibility::Public)
                 && trail.is_none_or(|trail| trail.namespace() == namespace)
                 && !self.is_matched_by(rule, path)
@@ -147,12 +191,22 @@ impl PathMatcher<'_> {
         let keeps_parameters = !self.may_forward(matched) && has_parameters(path);
 
         let mut taken: Option<TakenReading> = None;
-        let _ = served.try_readings(path, &mut Vec::new(), |reading| {
+        let _ = self.try_readings(path, &mut Vec::new(), |reading| {
             let is_possible = !keeps_parameters || has_parameters(reading);
             let found = self.find(reading).filter(|found| is_possible && may_take(found.rule));
             let Some(found) = found else { return Ok(()) };
 
+            // A backend would get the reading in place of the client's path. Only files are worth that,
+            // and not at the cost of a session's parameter. The dry run judges the other cases.
             let is_final = !hands_on(found.rule);
+            let loses_parameters = has_parameters(path) && !has_parameters(reading);
+            if !is_final
+                && !is_unchecked
+                && (loses_parameters || !served.has_destination(found.rule))
+            {
+                return Ok(());
+            }
+
             if is_final || taken.is_none() {
                 let keeps_spelling = is_unchecked && !is_final;
                 taken = Some(TakenReading { path: reading.to_vec(), found, keeps_spelling });

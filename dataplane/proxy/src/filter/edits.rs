@@ -40,7 +40,7 @@ pub(crate) struct RequestEdits {
     /// Whether the path in `target` has no text of the client.
     pub(crate) is_literal_path: bool,
     /// The fixed text of the rewrite that has just built `target`, such as `/.html` for
-    /// `${path}.html`. Empty if it is not known. Several forms are on separate lines.
+    /// `${path}.html`. Empty if it is not known.
     pub(crate) fixed_path: Vec<u8>,
 }
 
@@ -190,12 +190,14 @@ pub(crate) fn remove_lines(
 
 impl RequestEdits {
     /// Whether the backend does not get the client's header with this name. A header that a filter
-    /// sets or removes takes its twins along: CGI-style backends read `X_User` as `X-User`.
+    /// sets or removes takes its twins along: CGI-style backends read `X_User` as `X-User`. A name with
+    /// an underscore is itself a twin, and removes no other header.
     pub(crate) fn removes_header(&self, name: &[u8]) -> bool {
         let is_removed = |removed: &[u8]| {
             is_same_name(removed, name)
                 && (removed.eq_ignore_ascii_case(name)
-                    || !str::from_utf8(name).is_ok_and(is_framing_header))
+                    || !removed.contains(&b'_')
+                        && !str::from_utf8(name).is_ok_and(is_framing_header))
         };
 
         self.drops_underscores && name.contains(&b'_')

@@ -55,6 +55,8 @@ pub(crate) struct FilterPlan {
     pub(crate) destinations: Destinations,
     /// Whether StaticFiles takes the place of a backend, instead of passing some requests on.
     ends_in_files: bool,
+    /// Whether a filter other than a script may respond with a redirect.
+    pub(crate) may_redirect: bool,
     /// Whether a filter may derive another path from the client's, which then gets a dry run.
     pub(super) derives_paths: bool,
     /// Whether a filter reads the variables that scripts set.
@@ -149,6 +151,10 @@ impl FilterPlan {
         let destinations = Destinations::new(&filters, inputs.rule);
         let ends_in_files =
             filters.declarations().any(|it| matches!(it.action, Action::ServeFiles(_)));
+        let may_redirect = filters.all().any(|filter| match filter {
+            config::Filter::RegexRewrite(rewrite) => rewrite.redirect.is_some(),
+            _ => matches!(filter, config::Filter::Redirect(_)),
+        });
         let needs_normal_path = filters.declarations().any(|it| it.needs_normal_path);
         let reads_vars = filters
             .declarations()
@@ -195,6 +201,7 @@ impl FilterPlan {
             has_cache,
             destinations,
             ends_in_files,
+            may_redirect,
             reads_vars,
             needs_normal_path,
             reads_body: script_body.is_some(),

@@ -42,11 +42,8 @@ impl UrlRewrite {
 
             edits.fixed_path.clear();
             if let filters::PathChange::Prefix(_, prefix) = change {
-                // A guard may name the new prefix with or without its last slash.
-                let prefix = prefix.trim_end_matches('/').as_bytes();
-                for part in [prefix, b"\n", prefix, b"/"] {
-                    edits.fixed_path.extend_from_slice(part);
-                }
+                edits.fixed_path.push(b'/');
+                edits.fixed_path.extend_from_slice(prefix.trim_matches('/').as_bytes());
             }
             return Verdict::CheckPath;
         }

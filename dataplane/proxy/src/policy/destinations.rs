@@ -2,13 +2,13 @@
 //!
 //! A rule protects its destinations: its backends, its files, and those of the rules to which it hands
 //! requests. A rule without any, such as one that only responds, protects those of the next rule that
-//! matches the path.
+//! matches the path, or all if there is none.
 
 #![forbid(unsafe_code)]
 
 use std::os::unix::ffi::OsStringExt;
 
-use routing::config::filters::{Filter, Filters};
+use routing::config::filters::{Filter, Filters, Rewrite};
 use routing::config::handoffs::Handoff;
 use routing::config::reroute_filters::{Visibility, namespace_of, write_rule_key};
 use routing::config::{CompiledConfig, RuleId, RuleView};
@@ -23,9 +23,11 @@ const MAX_VISITED_RULES: usize = 32;
 /// How the destinations of two rules relate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Overlap {
+    /// No rule that matches the path has a destination.
+    Unknown,
     Distinct,
-    /// Both serve files, but the path names another file for each.
-    OtherFiles,
+    /// Both serve files or share a backend, but the path names another file or is for another host.
+    OtherResource,
     Shared,
 }
 
@@ -33,6 +35,8 @@ pub(crate) enum Overlap {
 #[derive(Debug, Default)]
 pub(crate) struct Destinations {
     roots: Vec<FileRoot>,
+    /// The `Host` that a URLRewrite gives the backend.
+    hostname: Option<String>,
     /// The key of each named rule to which the rule may hand a request.
     named_keys: Vec<Vec<u8>>,
     /// The fixed text of each path with which the rule may route a request again.
@@ -63,6 +67,10 @@ impl Destinations {
         let mut destinations = Self::default();
 
         for filter in filters.all() {
+            if let Filter::Rewrite(Rewrite { hostname: Some(hostname), .. }) = filter {
+                destinations.hostname = Some(hostname.clone());
+            }
+
             let Filter::StaticFiles(files) = filter else { continue };
             let root = std::fs::canonicalize(&files.root).unwrap_or_else(|_| (&files.root).into());
 
@@ -138,6 +146,10 @@ impl ActiveConfig {
         self.config.rule(rule).backends().len() > 0 || !self.roots(rule).is_empty()
     }
 
+    fn hostname(&self, rule: RuleId) -> Option<&str> {
+        self.rule_plans[rule.0 as usize].filters.as_ref()?.destinations.hostname.as_deref()
+    }
+
     fn roots(&self, rule: RuleId) -> &[FileRoot] {
         self.rule_plans[rule.0 as usize].filters.as_ref().map_or(&[], |it| &it.destinations.roots)
     }
@@ -161,7 +173,9 @@ impl PathMatcher<'_> {
             }
             next = self.find_among(path, &|rule| !search.has_visited(rule));
         }
-        Overlap::Distinct
+
+        // A request that gets another host leaves the site of `other`.
+        if self.served.hostname(own).is_some() { Overlap::Distinct } else { Overlap::Unknown }
     }
 }
 
@@ -194,7 +208,9 @@ impl Search<'_> {
         }
 
         if let Some(prefix) = key_prefix {
-            let keys = matcher.served.named_rule_keys.iter().filter(|key| key.starts_with(prefix));
+            let keys = &matcher.served.named_rule_keys;
+            let first = keys.partition_point(|key| key < prefix);
+            let keys = keys[first..].iter().take_while(|key| key.starts_with(prefix));
             for target in keys.filter_map(|key| matcher.find_named(key)) {
                 closest = closest.max(self.direct_overlap(target));
             }
@@ -213,9 +229,11 @@ impl Search<'_> {
         let has_own_file = |root: &FileRoot| {
             served.roots(self.own).iter().any(|own| own.has_same_file(root, self.path))
         };
-        let is_shared = has_backends(self.own) && has_backends(rule)
+        let has_same_host =
+            served.hostname(self.own).is_none_or(|own| served.hostname(rule) == Some(own));
+        let is_shared = has_backends(self.own) && has_backends(rule) && has_same_host
             || served.roots(rule).iter().any(has_own_file);
 
-        Some(if is_shared { Overlap::Shared } else { Overlap::OtherFiles })
+        Some(if is_shared { Overlap::Shared } else { Overlap::OtherResource })
     }
 }

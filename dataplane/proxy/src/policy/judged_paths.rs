@@ -5,6 +5,8 @@
 
 #![forbid(unsafe_code)]
 
+use std::borrow::Cow;
+
 use routing::config::RuleId;
 use routing::config::access::Access;
 use routing::config::reroute_filters::Visibility;
@@ -14,7 +16,7 @@ use super::destinations::Overlap;
 use crate::auth::AuthPlan;
 use crate::error::ProxyError;
 use crate::filter::RequestScripts;
-use crate::path_readings::PathMatcher;
+use crate::path_readings::{ALWAYS_ESCAPED, PathMatcher};
 use crate::reroute::Trail;
 
 /// Selects which of a rule's AccessPolicies are checked for a path.
@@ -84,7 +86,7 @@ impl JudgedPaths<'_> {
         let sent = JudgedPath { rule, scope, path: original, original, is_derived: false };
         check(sent)?;
 
-        self.matcher.served.try_readings(original, alias, |path| {
+        self.matcher.try_readings(original, alias, |path| {
             check(JudgedPath { path, ..sent })?;
 
             match self.matcher.rule_of(path).filter(|other| *other != rule) {
@@ -121,7 +123,7 @@ impl JudgedPaths<'_> {
             }
         };
         check_rules(original)?;
-        self.matcher.served.try_readings(original, alias, check_rules)
+        self.matcher.try_readings(original, alias, check_rules)
     }
 
     /// Checks the result of a rewrite.
@@ -163,7 +165,7 @@ impl JudgedPaths<'_> {
         };
 
         check_rules(original)?;
-        self.matcher.served.try_readings(original, alias, check_rules)
+        self.matcher.try_readings(original, alias, check_rules)
     }
 
     /// Whether a path belongs to an internal rule, and is hidden from the request.
@@ -216,7 +218,7 @@ impl JudgedPaths<'_> {
         if self.trail.is_some_and(Trail::is_at_error_page) {
             return self.matcher.served.share_backend(self.rule, rule);
         }
-        self.matcher.overlap(self.rule, rule, path) != Overlap::Distinct
+        self.matcher.overlap(self.rule, rule, path) > Overlap::Distinct
     }
 
     fn is_named(&self) -> bool {
@@ -224,8 +226,8 @@ impl JudgedPaths<'_> {
     }
 }
 
-/// The paths other than the normalized `path` to which a backend may resolve it. `preserved` is its
-/// received spelling, if the backend gets that.
+/// The paths other than the normalized `path` to which a backend may resolve it, as a script sees them.
+/// `preserved` is its received spelling, if the backend gets that.
 pub(crate) fn other_readings(path: &[u8], preserved: Option<&[u8]>) -> Vec<Vec<u8>> {
     let preserved = preserved.map(decode_unreserved);
     let mut readings = Vec::new();
@@ -240,10 +242,32 @@ pub(crate) fn other_readings(path: &[u8], preserved: Option<&[u8]>) -> Vec<Vec<u
         add(original);
         for reading in Alias::of(original) {
             reading.write(original, &mut alias);
-            add(&alias);
+            add(&for_script(&alias, original));
         }
     }
     readings
+}
+
+/// A reading as a script sees it. Punctuation such as `[` keeps the escapes that it has in the `sent`
+/// path, since ordinary clients have no other spelling for it.
+pub(super) fn for_script<'a>(reading: &'a [u8], sent: &[u8]) -> Cow<'a, [u8]> {
+    let mut is_escaped = [false; 256];
+    for byte in sent.windows(3).filter_map(escaped).filter(|it| ALWAYS_ESCAPED.contains(it)) {
+        is_escaped[usize::from(byte)] = true;
+    }
+    if !reading.iter().any(|byte| is_escaped[usize::from(*byte)]) {
+        return reading.into();
+    }
+
+    let mut path = Vec::new();
+    for &byte in reading {
+        if is_escaped[usize::from(byte)] {
+            path.extend_from_slice(format!("%{byte:02X}").as_bytes());
+        } else {
+            path.push(byte);
+        }
+    }
+    path.into()
 }
 
 /// Decodes the percent-escapes of unreserved characters and keeps dot segments, as some backends

@@ -10,7 +10,8 @@ pub(super) const SECRETS: &str =
 /// Sets `is_secret` for the paths of [`SECRETS`].
 const TEST_PATH: &str = "local path = req.get('path') \
     local is_secret = (path .. '/'):find('^/admin/') or path:find('^/@corp/') \
-    or path:sub(1, 6) == '/a[1]/' or path == '/secret.html' or path == '/board/index.html' \
+    or path:sub(1, 6) == '/a[1]/' or path:sub(1, 10) == '/a%5B1%5D/' \
+    or path == '/secret.html' or path == '/board/index.html' \
     or path == '/export.csv' ";
 
 /// Filters and a policy that should refuse requests.

@@ -310,7 +310,14 @@ fn no_way_leads_to_a_refused_path_and_open_paths_work() {
         let targets = OPEN.map(String::from).into_iter().chain(rewritten);
         let open: Vec<_> =
             targets.map(|it| (it.clone(), sites.outcome(&twin.name, &it, ""))).collect();
-        assert_eq!(open[0].1, "/open/x");
+        for (target, outcome) in &open {
+            // Files exist only under some names.
+            let may_be_missing =
+                matches!(twin.destination, Destination::Files) && OPEN[1..].contains(&&**target);
+            let is_delivered = outcome.starts_with('/');
+
+            assert!(is_delivered || may_be_missing, "{}: {target} gives {outcome}", twin.name);
+        }
 
         for site in guarded.iter().filter(|site| site.destination.twin() == twin.name) {
             faults.extend(site.faults(&mut sites, &open));

@@ -38,7 +38,13 @@ impl Stage {
     fn new(files: &[&str]) -> Self {
         let backend = || {
             Upstream::with(SocketAddr::from(([127, 0, 0, 1], 0)), |line, request| {
-                line.whole(format!("{DELIVERED}{}", request.target).as_bytes())
+                let key = request.head.lines().filter_map(|line| {
+                    let (name, value) = line.split_once(": ")?;
+                    name.replace('_', "-").eq_ignore_ascii_case("x-key").then_some(value)
+                });
+                let key: String = key.flat_map(|value| [" with ", value]).collect();
+
+                line.whole(format!("{DELIVERED}{}{key}", request.target).as_bytes())
             })
         };
         let fastcgi = FastCgiServer::start(|script| {

@@ -225,13 +225,183 @@ fn a_spelling_gets_the_response_of_its_reading_and_a_rewrite_gets_403() {
     check(&cases, &[policy("handing-on", "AuthPolicy", API_KEY)]);
 }
 
+fn redirect(pattern: &str, replacement: &str) -> String {
+    regex_rewrite(pattern, replacement).replace("'}}", "', redirect: 301}}")
+}
+
+#[test]
+fn a_reading_changes_no_ordinary_request() {
+    let no_slash = redirect("^(.+)/$", "$1");
+    let to_bob = "{type: RequestRedirect, requestRedirect: {path: {type: ReplaceFullPath, replaceFullPath: /@bob}}}";
+    let packages = "{type: Reroute, reroute: {pattern: '^/pkg/[^/]+$', rule: app}}";
+    let files_or_app =
+        "{type: TryFiles, tryFiles: {root: '$ROOT', paths: ['${path}'], otherwise: {rule: app}}}";
+    let counter = lua("req.set_header('X-Hits', redis.call('INCR', req.get('path')))");
+    let plain = lua("if not req.get('path'):find('^[%w/%%]*$') then req.respond(400) end");
+    let app = || named_rule("app", &[], "$APP");
+    let all = || rule("/", &[], "$APP");
+
+    let cases: [Case; 10] = [
+        (
+            "rest-of-rule",
+            vec![rule("/pkg", &[packages, NOT_FOUND], ""), app()],
+            &[("/pkg/@s%2Fp", "/pkg/@s%2Fp"), ("/pkg/s/p", "404")],
+        ),
+        (
+            "no-slash",
+            vec![rule("/", &[&no_slash], "$APP")],
+            &[("/b/dir%2F", "/b/dir%2F"), ("/a/;s=1", "/a/;s=1"), ("/a/", "301")],
+        ),
+        (
+            "no-slash-rule",
+            vec![rule("~/.+/", &[&no_slash], ""), rule("/admin", &[FORBIDDEN], ""), all()],
+            &[("/b/dir%2F", "/b/dir%2F"), ("/admin%2F", "403")],
+        ),
+        (
+            "loops",
+            vec![rule("/%40bob", &[to_bob], ""), rule("~/", &[to_bob], ""), all()],
+            &[("/@bob", "/@bob"), ("/%40bob", "302"), ("/;s=1", "/;s=1")],
+        ),
+        (
+            "other-host",
+            vec![rule("/@bob", &[], "$APP"), rule_with("name: guarded", &[], "$APP")],
+            &[("/@bob/x", "/@bob/x"), ("/x", "401")],
+        ),
+        (
+            "scope",
+            vec![rule("/@corp", &[TO_APP], ""), all(), app()],
+            &[("/@corp%2fpkg", "/@corp%2Fpkg")],
+        ),
+        (
+            "session",
+            vec![
+                rule(r"~.*\.html", &[files_or_app, FILES], ""),
+                rule("/", &[files_or_app, FILES], ""),
+                app(),
+            ],
+            &[("/cart.html;s=1", "/cart.html;s=1")],
+        ),
+        (
+            "public",
+            vec![rule("/public", &[TO_APP], ""), rule_with("name: guarded", &[], "$APP"), app()],
+            &[("/public;a/x", "401"), ("/public;a/x X-API-Key: key-of-ann", "/public;a/x")],
+        ),
+        (
+            "hits",
+            vec![rule("/", &[&counter, &regex_rewrite("^/en/", "/")], "$APP")],
+            &[("/a%5B1%5D", "/a%5B1%5D"), ("/en/a%7Cb", "/a%7Cb")],
+        ),
+        ("characters", vec![rule("/", &[&plain], "$APP")], &[("/a%5B1%5D", "/a%5B1%5D")]),
+    ];
+    check(&cases, &["other-host", "public"].map(|site| policy(site, "AuthPolicy", API_KEY)));
+}
+
+#[test]
+fn redirects_and_headers_keep_the_client_s_text() {
+    let to_other = "{type: RequestRedirect, requestRedirect: {scheme: https, hostname: b.test}}";
+    let no_twin = "{type: RequestHeaderModifier, requestHeaderModifier: {remove: [X_Key]}}";
+    let rules = [
+        rule("/@corp", &[to_other], ""),
+        rule("/old", &[&redirect("^/old", "/new")], ""),
+        rule("/twin", &[no_twin], "$APP"),
+        rule("/", &[], "$APP"),
+    ];
+    let stage = Stage::new(&[]);
+    let mut sites = stage.start(&[route("site", &rules)]);
+
+    for (target, location) in [
+        ("//old", "/new"),
+        ("//old/a%2Fb?q", "/new/a%2Fb?q"),
+        ("/@corp%2Fpkg", "https://b.test/@corp%2Fpkg"),
+    ] {
+        let head = sites.get("site", target, "").head;
+        assert_eq!(support::http::header(&head, "location"), Some(location), "{target}");
+    }
+
+    let response = sites.get("site", "/twin", "X-Key: real\r\nX_Key: forged\r\n");
+    assert_eq!(response.text(), "delivered /twin with real");
+}
+
+#[test]
+fn only_a_refusal_of_all_that_a_rewrite_builds_exempts_it() {
+    let strip = replace_prefix("/");
+    let no_language = regex_rewrite("^/en/", "/");
+    let deny = "if req.get('path'):find('^/admin') then req.respond(403) end";
+    let counting = lua(&format!("local n = redis.call('INCR', req.get('path')) {deny}"));
+    let stripping = lua(&format!("{deny} req.set_path(req.get('path'):sub(4))"));
+    let only_english = lua("if not req.get('path'):find('^/en/') then req.respond(404) end");
+    let other_host = strip.replace("{path:", "{hostname: b.test, path:");
+    let exempt =
+        "{type: RequestOptions, requestOptions: {visibility: Named, clientPathOnly: true}}";
+    let all = || rule("/", &[], "$APP");
+    let closed = || rule("/admin", &[FORBIDDEN], "");
+    let admin = &[("/en/admin/x", "403"), ("/en/news", "/news")];
+
+    let cases: [Case; 11] = [
+        (
+            "tenant",
+            vec![
+                rule("/", &[&lua("req.set_path('/tenants/a' .. req.get('path'))")], "$APP"),
+                rule("/tenants", &[NOT_FOUND], ""),
+            ],
+            &[("/x", "/tenants/a/x"), ("/tenants/b", "404")],
+        ),
+        (
+            "two-scripts",
+            vec![rule("/", &[&only_english, &lua("req.set_path(req.get('path'):sub(4))")], "$APP")],
+            &[("/en/news", "/news")],
+        ),
+        (
+            "virtual-host",
+            vec![rule("/blog", &[&other_host], "$APP"), closed(), all()],
+            &[("/blog/admin", "/admin")],
+        ),
+        (
+            "dot-files",
+            vec![
+                rule(r"~/(\..*|about\.html)", &[FORBIDDEN], ""),
+                rule("/", &[CLEAN_URLS, FILES], ""),
+            ],
+            &[("/about", "403"), ("/docs/intro", "/docs/intro.html")],
+        ),
+        (
+            "with-root",
+            vec![rule("~/(admin.*)?", &[FORBIDDEN], ""), rule("/en", &[&strip], "$APP"), all()],
+            admin,
+        ),
+        ("no-catch-all", vec![closed(), rule("/en", &[&strip], "$APP")], admin),
+        (
+            "closed-catch-all",
+            vec![closed(), rule("/en", &[&strip], "$APP"), rule("/", &[NOT_FOUND], "")],
+            admin,
+        ),
+        ("two-matches", vec![rule("~/(en|admin)/.*", &[&lua(deny), &no_language], "$APP")], admin),
+        ("counting", vec![rule("/", &[&counting, &no_language], "$APP")], admin),
+        ("stripping", vec![rule("/", &[&stripping], "$APP")], admin),
+        (
+            "exempt-rule",
+            vec![
+                rule("/en", &[&strip], "$APP"),
+                rule("/admin", &["{type: Reroute, reroute: {rule: guarded}}"], ""),
+                rule_with("name: guarded", &[exempt], "$APP"),
+            ],
+            admin,
+        ),
+    ];
+    check(&cases, &[policy("exempt-rule", "AuthPolicy", API_KEY)]);
+}
+
 #[test]
 fn the_manual_s_scripts_work_with_spellings_and_rewrites() {
     let examples = blocks(&page("docs/proxy/lua.md"), "yaml");
+    assert!(examples.iter().any(|example| example.contains("url-secret")), "{examples:?}");
+
     let rewrite = format!("\n  - {}\n  backendRefs:", regex_rewrite("^/en/", "/"));
     let routes = examples.iter().enumerate().map(|(n, rules)| {
         let rules = rules.replacen("\n  backendRefs:", &rewrite, 1).replace('\n', "\n  ");
-        let rules = rules.replace("user: gateway", "user: default\n        timeout: 1m");
+        let rules = rules.replace("user: gateway", "user: default");
+        assert!(rules.contains("request: |"), "{rules}");
+        let rules = rules.replace("request: |", "timeout: 1m\n        request: |");
         let rules = rules
             .replace("http://127.0.0.1:9001", "$APP")
             .replace("http://127.0.0.1:9002", "$OTHER");

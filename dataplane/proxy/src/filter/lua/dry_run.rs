@@ -18,12 +18,19 @@ use crate::policy::dry_run::PathKind;
 use crate::rule_phases::PhaseContext;
 use crate::views::ClientRequest;
 
-/// The scripts of one dry run.
+/// Maximum number of trial runs in the dry runs of one delivery. The clock stands still while a shard
+/// works, so the deadline alone would not bound them.
+const MAX_TRIALS: usize = 256;
+
+/// The scripts of the dry runs of one delivery.
 #[derive(Default)]
 pub(crate) struct DryScripts {
     /// The variables, once they may differ from those of the real request.
     vars: Option<Box<RequestScripts>>,
     waiting: Option<Box<WaitingTrial>>,
+    /// When the first trial run has begun. The timeouts of all trial runs count from then.
+    started: Option<Nanos>,
+    trials: usize,
 }
 
 struct WaitingTrial {
@@ -72,6 +79,12 @@ impl fmt::Debug for DryScripts {
 }
 
 impl DryScripts {
+    /// Prepares the next dry run, which shares its deadline and its trial runs with the earlier ones.
+    pub(crate) fn begin_walk(&mut self) {
+        self.vars = None;
+        self.waiting = None;
+    }
+
     /// The variables of the dry run, if they are not those of the real request.
     pub(crate) fn vars(&self) -> Option<&RequestScripts> {
         self.vars.as_deref()
@@ -149,16 +162,21 @@ impl DryScripts {
 
         let WaitingTrial { mut trial, deadline } = match self.waiting.take() {
             Some(waiting) => *waiting,
+            None if self.trials == MAX_TRIALS => return Err(ScriptEnd::Unavailable),
             None => {
+                self.trials += 1;
+                let started = *self.started.get_or_insert(cx.now.mono);
+
                 let trial = runtime.begin_trial(lua, self.start(case, real), case.matching());
                 let trial = trial.map_err(|_| ScriptEnd::Unavailable)?;
-                WaitingTrial { trial, deadline: cx.now.mono.after(lua.timeout) }
+                WaitingTrial { trial, deadline: started.after(lua.timeout) }
             }
         };
 
         let empty_log = CallLog::default();
         let log = real.map_or(&empty_log, |run| &run.log);
-        let outcome = if cx.now.mono >= deadline {
+        let is_late = cx.now.mono >= deadline;
+        let outcome = if is_late {
             Err(trial.timeout_error(lua))
         } else {
             let allowance = Allowance { may_pause: true, commands: lua.sender(id, deadline) };
@@ -173,6 +191,10 @@ impl DryScripts {
 
         match trial.conclude(lua, log, outcome) {
             Ok(()) => Ok(trial),
+            // A baseline would be late as well, and so exempt the request.
+            Err(_) if is_late => Err(ScriptEnd::Unavailable),
+            // A script need not be able to change a path twice.
+            Err(TrialError::Failed) if case.has_built_path => Err(ScriptEnd::Undecided),
             Err(TrialError::Failed) => Err(ScriptEnd::Refused),
             Err(TrialError::NeedsCommand) => Err(ScriptEnd::Undecided),
             Err(TrialError::Unavailable) => Err(ScriptEnd::Unavailable),
@@ -206,7 +228,8 @@ impl ScriptCase<'_> {
         match (self.kind, self.place) {
             (PathKind::Application, _) => CommandMatch::Name,
             (PathKind::Built, ScriptRule::Other) => CommandMatch::Strict,
-            _ => CommandMatch::Harmless,
+            (PathKind::Built, _) => CommandMatch::Rewritten,
+            (PathKind::Reading, _) => CommandMatch::Harmless,
         }
     }
 

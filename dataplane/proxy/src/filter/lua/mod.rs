@@ -33,9 +33,10 @@ use routing::config::lua_filter::LuaFilter;
 use routing::config::template::Variable;
 use sha2::{Digest, Sha256};
 
-use super::{Filter, FilterPlan, PlanInputs};
+use super::{Filter, FilterPlan, PlanInputs, RequestEdits};
 use crate::error::ProxyError;
 use crate::scripting::{ScriptDigest, ScriptLimits, ScriptSource};
+use crate::views::RequestTarget;
 pub(crate) use dry_run::{DryScripts, ScriptCase, ScriptEnd, ScriptRule};
 pub(crate) use response::ResponseScripts;
 pub(crate) use runtime::ScriptRuntime;
@@ -64,6 +65,8 @@ pub(crate) struct Lua {
     reads_body: bool,
     /// Whether the request script may call `req.set_path`.
     pub(super) may_set_path: bool,
+    /// The fixed text of each call of `req.set_path`.
+    fixed_paths: Vec<String>,
     pub(super) may_reroute: bool,
     /// The variables that the response script names. Their values are saved for it, since the
     /// request's head is gone by then.
@@ -93,6 +96,7 @@ impl Lua {
             rule: format!("route {route}, rule {}", inputs.rule.name()),
             may_reroute: config.may_reroute(),
             may_set_path: config.request.as_deref().is_some_and(|it| it.contains("set_path")),
+            fixed_paths: config.request.as_deref().map(fixed_paths).unwrap_or_default(),
             saved_variables: config.response.as_deref().map(named_variables).unwrap_or_default(),
             request: config.request.map(source),
             response: config.response.map(source),
@@ -103,6 +107,16 @@ impl Lua {
             fails_open: config.fails_open,
             reads_body: config.body.is_some(),
         })
+    }
+
+    /// Records the fixed text of the path that the script has set. Of the calls that can have set it,
+    /// the one that leaves most to the client counts.
+    pub(crate) fn set_fixed_path(&self, edits: &mut RequestEdits) {
+        let path = RequestTarget::parse(&edits.target).path;
+        let texts = self.fixed_paths.iter().map(String::as_bytes);
+        let text = texts.filter(|text| path.starts_with(text)).min_by_key(|text| text.len());
+
+        text.unwrap_or(b"/").clone_into(&mut edits.fixed_path);
     }
 
     fn request_digest(&self) -> Option<&ScriptDigest> {
@@ -137,6 +151,19 @@ impl Lua {
         let digest = |lua: &Self| lua.response.as_ref().map(|source| source.digest);
         self.rule == other.rule && digest(self) == digest(other)
     }
+}
+
+/// For each mention of `set_path` in a script, the literal with which its argument begins, or else `/`.
+fn fixed_paths(script: &str) -> Vec<String> {
+    let calls = script.split("set_path").skip(1);
+    calls.map(|call| leading_path(call).unwrap_or("/").to_owned()).collect()
+}
+
+fn leading_path(call: &str) -> Option<&str> {
+    let argument = call.trim_start().strip_prefix('(')?.trim_start();
+    let literal = argument.strip_prefix(['\'', '"'])?.split(['\'', '"', '\\']).next()?;
+
+    literal.starts_with('/').then_some(literal)
 }
 
 impl FilterPlan {

@@ -37,6 +37,9 @@ pub(super) enum CommandMatch {
     /// Other arguments are allowed where they cannot hide a denial: a lookup is executed, and a blind
     /// write is left out. One request cannot have both, since the lookup may be meant to see that write.
     Harmless,
+    /// Like `Harmless`, but a write whose reply the script uses is matched like `Name`. The request has
+    /// been charged under the path that it was sent with, and the script goes on to its decision.
+    Rewritten,
 }
 
 /// How a command gets its reply.
@@ -131,7 +134,9 @@ impl Replay {
         self.next_command += 1;
 
         match next {
-            Some((recorded, reply)) if self.matches(recorded, command) => Replayed::Reply(reply),
+            Some((recorded, reply)) if self.matches(recorded, command, kind) => {
+                Replayed::Reply(reply)
+            }
             None if log.has_met_outage && log.is_recording => Replayed::Unavailable,
             _ => self.deviate(command, kind),
         }
@@ -141,25 +146,33 @@ impl Replay {
         command.iter().skip(1).any(|argument| self.stale_keys.iter().any(|key| key == argument))
     }
 
-    fn matches(&self, recorded: &[u8], command: Arguments<'_>) -> bool {
+    fn matches(&self, recorded: &[u8], command: Arguments<'_>, kind: CommandKind) -> bool {
+        let is_by_name = match self.matching {
+            CommandMatch::Strict | CommandMatch::Harmless => false,
+            CommandMatch::Rewritten => kind == CommandKind::Write,
+            CommandMatch::Name => true,
+        };
+
         let mut recorded = decode_arguments(recorded);
-        match self.matching {
-            CommandMatch::Strict | CommandMatch::Harmless => recorded.eq(command.iter()),
-            CommandMatch::Name => {
-                let names = recorded.next().zip(command.get(0));
-                names.is_some_and(|(one, other)| one.eq_ignore_ascii_case(other))
-            }
+        if !is_by_name {
+            return recorded.eq(command.iter());
         }
+
+        let names = recorded.next().zip(command.get(0));
+        names.is_some_and(|(one, other)| one.eq_ignore_ascii_case(other))
     }
 
     fn deviate(&mut self, command: Arguments<'_>, kind: CommandKind) -> Replayed<'static> {
         let is_only_kind = *self.deviation.get_or_insert(kind) == kind;
 
         match (self.matching, kind) {
-            (CommandMatch::Harmless, CommandKind::Lookup) if is_only_kind => Replayed::Execute,
-            (CommandMatch::Strict | CommandMatch::Harmless, CommandKind::BlindWrite)
+            (CommandMatch::Name, _) => Replayed::Missing,
+            (CommandMatch::Harmless | CommandMatch::Rewritten, CommandKind::Lookup)
                 if is_only_kind =>
             {
+                Replayed::Execute
+            }
+            (_, CommandKind::BlindWrite) if is_only_kind => {
                 self.stale_keys.extend(command.get(1).map(<[u8]>::to_vec));
                 Replayed::Reply(b"")
             }

@@ -14,13 +14,14 @@
 //! | a script's response, a denial by a policy | gets 403 | gets 403 |
 //!
 //! A refusal does not count if the same filter also refuses a *baseline*: the path as it was sent, as a
-//! catch-all does, or the fixed text of the rewrite. Policies and the scripts of other rules get no
-//! such exemption.
+//! catch-all does, or the fixed text of the rewrite around a neutral name. Policies and the scripts of
+//! other rules get no such exemption. A redirect that only respells a reading is followed.
 
 #![forbid(unsafe_code)]
 
 mod paths;
 mod phase;
+mod redirects;
 mod walk;
 
 use std::borrow::Cow;
@@ -149,6 +150,8 @@ impl DryRuns {
                 paths.pass_first();
             }
         }
+
+        walk.reset();
         Poll::Ready(Ok(()))
     }
 
@@ -193,9 +196,17 @@ impl Refusal {
         candidate: &Candidate<'p>,
     ) -> Option<(RuleId, Cow<'p, [u8]>)> {
         let rule = self.rule;
+        // A rule of the request may hand some paths on and refuse the rest, like a catch-all. A rule
+        // that hands a path to a refusing one has singled it out.
+        let may_be_rest_of_rule = subject.paths.has_visited(rule)
+            && self.place.is_in_first_rule()
+            && matches!(self.end, End::Response(_) | End::Error(_) | End::Task);
 
         candidate.baselines().skip(self.baselines).find_map(|path| {
             self.baselines += 1;
+            if candidate.is_other_path(path) && !may_be_rest_of_rule {
+                return None;
+            }
             Some((rule, subject.baseline_within(rule, path, candidate)?))
         })
     }
@@ -215,6 +226,9 @@ impl Subject<'_> {
         let JudgedPaths { matcher, rule: own, .. } = self.paths;
         let served = matcher.served;
 
+        if !matcher.is_relevant(candidate.path, candidate.spelling) {
+            return None;
+        }
         if candidate.kind == PathKind::Reading {
             return matcher.rule_of(candidate.path).filter(|_| self.may_deliver(candidate));
         }
@@ -247,14 +261,18 @@ impl Subject<'_> {
             || may_reach_application
             || match matcher.overlap(*own, rule, candidate.path) {
                 Overlap::Shared => true,
-                Overlap::OtherFiles => has_other_scripts(),
+                Overlap::OtherResource => has_other_scripts(),
+                // Only refusals that a baseline can exempt, since the rule may be a catch-all.
+                Overlap::Unknown => plan.is_none_or(|plan| {
+                    !plan.has_request_scripts() && !plan.destinations.has_handoffs()
+                }),
                 Overlap::Distinct => false,
             };
         is_protected.then_some(rule)
     }
 
     /// A baseline as a path that `rule` matches, if there is one. For the request's own rules, a fixed
-    /// text counts from the rule's directory, as `/docs/.html` in a rule for `/docs`.
+    /// text counts from the rule's directory in the path as sent, as `/docs/.html` in a rule for `/docs`.
     fn baseline_within<'p>(
         &self,
         rule: RuleId,
@@ -265,12 +283,14 @@ impl Subject<'_> {
         if matcher.is_matched_by(rule, baseline) {
             return Some(baseline.into());
         }
-        if candidate.kind != PathKind::Built || !self.paths.has_visited(rule) {
+        let is_relative = candidate.kind == PathKind::Built || candidate.is_other_path(baseline);
+        if !is_relative || !self.paths.has_visited(rule) {
             return None;
         }
 
-        let slashes = (1..candidate.path.len()).filter(|at| candidate.path[*at] == b'/');
-        let directories = slashes.take(MAX_SEGMENTS).map(|end| &candidate.path[..end]);
+        let sent = candidate.sent();
+        let slashes = (1..sent.len()).filter(|at| sent[*at] == b'/');
+        let directories = slashes.take(MAX_SEGMENTS).map(|end| &sent[..end]);
         let mut paths = directories.map(|directory| [directory, baseline].concat());
 
         let path = paths.find(|path| matcher.is_matched_by(rule, path))?;
@@ -283,8 +303,7 @@ impl Subject<'_> {
         let path = self.request.path;
 
         self.delivery == Delivery::Backend
-            || reading.baselines().next() == Some(path)
-                && has_parameters(path) == has_parameters(reading.path)
+            || reading.sent() == path && has_parameters(path) == has_parameters(reading.path)
     }
 }
 

@@ -8,12 +8,15 @@ use std::ops::Range;
 
 use crate::ActiveConfig;
 use crate::filter::{RequestEdits, RuleKey};
+use crate::path_readings::Spelling;
 use crate::policy::judged_paths::decode_unreserved;
 use crate::reroute::Trail;
 use crate::views::RequestTarget;
 
-/// A name that stands for any other one in a directory. It is the fixed text of paths that have none.
-const OTHER_NAME: &[u8] = b"_";
+/// A name that stands for any other one, since no filter has a reason to single it out.
+const OTHER_NAME: &[u8] = b"zqxj";
+/// A path that stands for any other one, at a depth that few patterns name.
+const OTHER_PATH: &[u8] = b"/zqxj/zqxj/zqxj/zqxj/zqxj";
 
 /// Why a backend or a file may get a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,7 +67,9 @@ struct Entry {
     kind: PathKind,
     path: Range<usize>,
     baselines: Range<usize>,
+    spelling: Spelling,
     builder: Option<FilterId>,
+    is_stripped: bool,
     is_rewritten: bool,
     is_for_own_scripts: bool,
 }
@@ -73,10 +78,13 @@ struct Entry {
 pub(super) struct Candidate<'a> {
     pub(super) kind: PathKind,
     pub(super) path: &'a [u8],
+    pub(super) spelling: Spelling,
     /// The baselines, each on a line.
     baselines: &'a [u8],
     /// The filter that has built this path.
     pub(super) builder: Option<FilterId>,
+    /// Whether that filter has only removed a prefix, so that the client has chosen the whole path.
+    pub(super) is_stripped: bool,
     /// All filters that have changed the request's path. Empty for a reading.
     pub(super) builders: &'a [FilterId],
     /// Whether the path is more than the client's with the name of an index file or a sibling.
@@ -86,6 +94,16 @@ pub(super) struct Candidate<'a> {
 }
 
 impl<'a> Candidate<'a> {
+    /// The path by which the request's rule was matched.
+    pub(super) fn sent(&self) -> &'a [u8] {
+        self.baselines().next().unwrap_or_default()
+    }
+
+    /// Whether `baseline` is the one that stands for any path in place of a reading.
+    pub(super) fn is_other_path(&self, baseline: &[u8]) -> bool {
+        self.kind == PathKind::Reading && baseline == OTHER_PATH
+    }
+
     /// The paths whose refusal by the same filter exempts the request. The first is the path by which
     /// its rule was matched.
     pub(super) fn baselines(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
@@ -99,7 +117,9 @@ impl Entry {
             kind,
             path: 0..0,
             baselines,
+            spelling: Spelling::OfRequest,
             builder: None,
+            is_stripped: false,
             is_rewritten: true,
             is_for_own_scripts: false,
         }
@@ -119,7 +139,7 @@ impl OtherPaths {
             return;
         }
 
-        let entry = Entry::new(PathKind::Reading, self.push_baselines(path, &[]));
+        let entry = Entry::new(PathKind::Reading, self.push_baselines(path, OTHER_PATH));
         self.push_readings(served, &entry, path);
 
         if let Some(spelling) = preserved.map(decode_unreserved) {
@@ -144,9 +164,13 @@ impl OtherPaths {
 
         if !path.is_empty() && path != self.latest_path(sent) {
             if !edits.is_literal_path && path != sent {
-                let baselines = self.push_baselines(sent, &[&edits.fixed_path]);
-                let entry =
-                    Entry { builder: Some(builder), ..Entry::new(PathKind::Built, baselines) };
+                let is_stripped = self.latest_path(sent).ends_with(path);
+                let baselines = self.push_baselines(sent, &neutral_path(&edits.fixed_path, path));
+                let entry = Entry {
+                    builder: Some(builder),
+                    is_stripped,
+                    ..Entry::new(PathKind::Built, baselines)
+                };
                 self.push_with_readings(served, &entry, path);
             }
 
@@ -171,9 +195,13 @@ impl OtherPaths {
 
         let (directory, name) = split_name(path);
         let is_index = self.latest_path(sent).ends_with(b"/");
-        let fixed_text = if is_index { [b"/", name] } else { [directory, OTHER_NAME] };
+        let neutral = if is_index {
+            neutral_path(&[b"/", name].concat(), path)
+        } else {
+            [directory, OTHER_NAME].concat()
+        };
 
-        let baselines = self.push_baselines(sent, &fixed_text);
+        let baselines = self.push_baselines(sent, &neutral);
         let is_rewritten = !edits.target.is_empty();
         let entry = Entry { is_rewritten, ..Entry::new(PathKind::Built, baselines) };
         self.push_with_readings(served, &entry, path);
@@ -188,7 +216,7 @@ impl OtherPaths {
         path: &[u8],
         has_scripts: bool,
     ) {
-        let baselines = self.push_baselines(sent, &[b"/", OTHER_NAME]);
+        let baselines = self.push_baselines(sent, &[b"/", OTHER_NAME].concat());
         let entry = Entry::new(PathKind::Application, baselines);
         self.push_with_readings(served, &entry, path);
 
@@ -257,7 +285,9 @@ impl OtherPaths {
             kind: entry.kind,
             path: &self.text[entry.path.clone()],
             baselines: &self.text[entry.baselines.clone()],
+            spelling: entry.spelling,
             builder: entry.builder,
+            is_stripped: entry.is_stripped,
             builders: if entry.kind == PathKind::Reading { &[] } else { &self.builders },
             is_rewritten: entry.is_rewritten,
             is_for_own_scripts: entry.is_for_own_scripts,
@@ -272,9 +302,9 @@ impl OtherPaths {
         self.latest.clone().map_or(sent, |range| &self.text[range])
     }
 
-    /// Stores the baselines of a new path: `sent`, the path from which it was built, and the parts of a
-    /// fixed text. The second has its own dry run, and so passes its exemptions on.
-    fn push_baselines(&mut self, sent: &[u8], fixed_text: &[&[u8]]) -> Range<usize> {
+    /// Stores the baselines of a new path: `sent`, the path from which it was built, and a
+    /// `neutral` path. The second has its own dry run, and so passes its exemptions on.
+    fn push_baselines(&mut self, sent: &[u8], neutral: &[u8]) -> Range<usize> {
         let start = self.push_text(sent).start;
 
         if let Some(latest) = self.latest.clone() {
@@ -283,7 +313,7 @@ impl OtherPaths {
         }
 
         self.text.push(b'\n');
-        fixed_text.iter().for_each(|part| self.text.extend_from_slice(part));
+        self.text.extend_from_slice(neutral);
         start..self.text.len()
     }
 
@@ -294,8 +324,8 @@ impl OtherPaths {
 
     fn push_readings(&mut self, served: &ActiveConfig, entry: &Entry, path: &[u8]) {
         let mut alias = std::mem::take(&mut self.alias);
-        let Ok(()) = served.try_readings::<Infallible>(path, &mut alias, |reading| {
-            self.push(entry, reading);
+        let Ok(()) = served.try_readings::<Infallible>(path, &mut alias, |reading, spelling| {
+            self.push(&Entry { spelling, ..entry.clone() }, reading);
             Ok(())
         });
         self.alias = alias;
@@ -322,6 +352,35 @@ impl OtherPaths {
         self.text.extend_from_slice(text);
         start..self.text.len()
     }
+}
+
+/// The built `path` with [`OTHER_NAME`] in place of the client's text, such as `/zqxj.html` for the fixed
+/// text `/.html`. The fixed text alone could be refused for another reason, here as a dot file.
+fn neutral_path(fixed_text: &[u8], path: &[u8]) -> Vec<u8> {
+    let is_in_word = |at: usize| fixed_text[at - 1..=at].iter().all(u8::is_ascii_alphanumeric);
+    let gaps = (1..fixed_text.len()).filter(|at| !is_in_word(*at));
+
+    let parts = [fixed_text.len()].into_iter().chain(gaps).find_map(|at| {
+        let (start, end) = fixed_text.split_at(at);
+        Some((start, path.strip_prefix(start)?.strip_suffix(end)?, end))
+    });
+    let Some((start, client_text, end)) = parts.filter(|_| !fixed_text.is_empty()) else {
+        return fixed_text.to_vec();
+    };
+    if client_text.is_empty() || client_text == b"/" {
+        return path.to_vec();
+    }
+
+    let mut neutral = start.to_vec();
+    if client_text.starts_with(b"/") && !start.ends_with(b"/") {
+        neutral.push(b'/');
+    }
+    neutral.extend_from_slice(OTHER_NAME);
+    if client_text.ends_with(b"/") && !end.is_empty() {
+        neutral.push(b'/');
+    }
+    neutral.extend_from_slice(end);
+    neutral
 }
 
 /// Splits a path after its last slash.

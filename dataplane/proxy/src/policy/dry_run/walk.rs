@@ -11,6 +11,7 @@ use routing::config::reroute_filters::{ErrorStatus, namespace_of, write_rule_key
 
 use super::Subject;
 use super::paths::{Candidate, FilterId, PathKind};
+use super::redirects::{Location, restore_spelling};
 use crate::body_stream::Source;
 use crate::error::ProxyError;
 use crate::exchange::Wait;
@@ -20,6 +21,7 @@ use crate::filter::{
     ScriptEnd, ScriptRule, Services, Verdict, normal_form,
 };
 use crate::observe::request_id::Random;
+use crate::policy::judged_paths::for_script;
 use crate::reroute::MAX_STEPS;
 use crate::views::{ClientRequest, RequestTarget};
 
@@ -97,6 +99,12 @@ enum Step {
     Reroute,
 }
 
+impl Place {
+    pub(super) fn is_in_first_rule(self) -> bool {
+        self.exit.is_none()
+    }
+}
+
 impl Default for Walk {
     fn default() -> Self {
         Self {
@@ -144,7 +152,7 @@ impl Walk {
         self.first_rule = rule;
         self.place.exit = None;
         self.steps = 0;
-        self.scripts = DryScripts::default();
+        self.scripts.begin_walk();
 
         path.clone_into(&mut self.first_path);
         self.target.clear();
@@ -224,8 +232,10 @@ impl Walk {
 
             let id = FilterId { rule: plan.key, position: self.place.position };
             let has_built_path = candidate.builders.contains(&id);
+            // A script that has removed a prefix may also have a deny list.
+            let is_asked_again = candidate.is_stripped && matches!(filter, Filter::Lua(_));
             let verdict = match filter {
-                _ if candidate.builder == Some(id) => Verdict::Continue,
+                _ if candidate.builder == Some(id) && !is_asked_again => Verdict::Continue,
                 Filter::Lua(_) => {
                     match self.run_script(subject, filter, candidate.kind, has_built_path, services)
                     {
@@ -250,6 +260,11 @@ impl Walk {
                 Verdict::Reroute => return Ok(Step::Reroute),
                 Verdict::CheckFile => End::Delivered,
                 Verdict::Respond(..) if self.state.files.served.is_some() => End::Delivered,
+                Verdict::Respond(status @ 300..400, body)
+                    if candidate.kind == PathKind::Reading =>
+                {
+                    return Ok(self.redirect_reading(subject, candidate.sent(), status, body));
+                }
                 Verdict::Respond(status, body) => self.response(candidate.kind, status, body),
                 Verdict::Fail(error @ ProxyError::FilesBusy) => End::Unavailable(error),
                 Verdict::Fail(_) if filter.may_be_script() => End::Denied(None),
@@ -270,6 +285,34 @@ impl Walk {
             None if rule.backends().len() == 0 => End::Error(ProxyError::NoBackend),
             None => End::Delivered,
         }
+    }
+
+    /// What a redirect means for the walk of a reading, whose client has `sent` another path.
+    fn redirect_reading(
+        &mut self,
+        subject: &Subject<'_>,
+        sent: &[u8],
+        status: u16,
+        body: Option<Source>,
+    ) -> Step {
+        let path = RequestTarget::parse(&self.target).path;
+        let location = Location::find(&self.extra_headers);
+
+        if let Some(location) = location.filter(|it| it.is_local(&subject.request)) {
+            // The client is already there, or the redirect only leads to the site's first page.
+            if location.path == sent || path == b"/" {
+                return Step::End(End::Delivered);
+            }
+            // The redirect closes nothing, but the rule of its target may.
+            if location.is_spelling_of(path) {
+                location.target.clone_into(&mut self.state.request.target);
+                self.state.reroute.rule.clear();
+                return Step::Reroute;
+            }
+        }
+
+        restore_spelling(&mut self.extra_headers, sent, &self.first_path);
+        Step::End(self.response(PathKind::Reading, status, body))
     }
 
     fn response(&self, kind: PathKind, status: u16, body: Option<Source>) -> End {
@@ -321,6 +364,11 @@ impl Walk {
 
         let place = self.script_place(subject);
         let request = request_of(subject, self.place.rule, &self.first_path, &self.target);
+        let path = for_script(request.path, subject.request.uri.path);
+        let uri_path = for_script(request.uri.path, subject.request.uri.path);
+
+        let uri = RequestTarget { path: &uri_path, ..request.uri };
+        let request = ClientRequest { path: &path, uri, ..request };
         let case = ScriptCase { lua, request, kind, place, has_built_path };
 
         self.scripts.run(cx, &case, &mut self.state, services)
@@ -426,9 +474,6 @@ impl Walk {
         let rule = self.place.rule;
         let is_built = candidate.kind != PathKind::Reading;
 
-        if is_built && plan.options.is_client_path_only && !subject.paths.has_visited(rule) {
-            return Some(End::Delivered);
-        }
         // The real request's checks in this rule cover its readings and its files.
         if subject.paths.has_visited(rule) && candidate.builder.is_none() {
             return None;
@@ -449,8 +494,14 @@ impl Walk {
             };
             !(access.is_dry_run || is_built && access.is_client_path_only || access.allows(&caller))
         };
-        let position = plan.access.iter().position(denies)?;
-        Some(End::Denied(Some((plan.clone(), position))))
+        if let Some(position) = plan.access.iter().position(denies) {
+            return Some(End::Denied(Some((plan.clone(), position))));
+        }
+
+        // The rule's option exempts from its filters. Each policy has its own.
+        let is_exempt =
+            is_built && plan.options.is_client_path_only && !subject.paths.has_visited(rule);
+        is_exempt.then_some(End::Delivered)
     }
 }
 

@@ -1,0 +1,102 @@
+//! The redirect that a dry run gets for a reading. The client has sent another path, so the redirect
+//! must neither lead back to that path nor replace the client's text by the reading's.
+
+use std::ops::Range;
+
+use http_codec::write::Scheme;
+use routing::config::MAX_SEGMENTS;
+use routing::route::aliases::Alias;
+
+use crate::cache::Lines;
+use crate::views::{ClientRequest, RequestTarget};
+
+/// The `Location` among the header lines of a response.
+pub(super) struct Location<'a> {
+    /// The scheme and the authority. Empty if the URL has none.
+    origin: &'a [u8],
+    /// The path and the query.
+    pub(super) target: &'a [u8],
+    pub(super) path: &'a [u8],
+    /// The position of the path in the header lines.
+    path_start: usize,
+}
+
+impl<'a> Location<'a> {
+    pub(super) fn find(headers: &'a [u8]) -> Option<Self> {
+        let mut start = 0;
+        for (_, line) in Lines(headers).iter() {
+            if let Some(url) = line.strip_prefix(b"Location: ") {
+                return Some(Self::parse(url.trim_ascii_end(), start + line.len() - url.len()));
+            }
+            start += line.len();
+        }
+        None
+    }
+
+    fn parse(url: &'a [u8], start: usize) -> Self {
+        let mut slashes = (0..url.len()).filter(|at| url[*at] == b'/');
+        let origin_len =
+            if url.starts_with(b"/") { 0 } else { slashes.nth(2).unwrap_or(url.len()) };
+
+        let (origin, target) = url.split_at(origin_len);
+        let path = RequestTarget::parse(target).path;
+        Self { origin, target, path, path_start: start + origin_len }
+    }
+
+    /// Whether the URL has the scheme, the host and the port of `request`.
+    pub(super) fn is_local(&self, request: &ClientRequest<'_>) -> bool {
+        let scheme: &[u8] = if request.scheme == Scheme::Https { b"https://" } else { b"http://" };
+        let host = request.head.host.of(request.bytes);
+        let is_own_port = |port: &[u8]| {
+            port.is_empty() || request.port.is_some_and(|own| port == format!(":{own}").as_bytes())
+        };
+
+        let authority = self.origin.strip_prefix(scheme);
+        self.origin.is_empty()
+            || authority.and_then(|it| it.strip_prefix(host)).is_some_and(is_own_port)
+    }
+
+    /// Whether the path differs from `other` only in escapes, slashes, parameters and case.
+    pub(super) fn is_spelling_of(&self, other: &[u8]) -> bool {
+        let canonical = |path: &[u8]| {
+            let mut out = Vec::new();
+            Alias::WithoutParameters.write(path, &mut out);
+            out.pop_if(|byte| *byte == b'/');
+            out
+        };
+
+        canonical(self.path).eq_ignore_ascii_case(&canonical(other))
+    }
+
+    /// The range of the header lines into which the redirect has copied the end of `reading`, and the
+    /// text that the `sent` path has for it.
+    fn copied_text<'s>(&self, sent: &'s [u8], reading: &[u8]) -> Option<(Range<usize>, &'s [u8])> {
+        // A path that starts with two slashes would name another host.
+        let starts = (0..sent.len()).filter(|at| sent[*at] == b'/');
+        let tails = starts.map(|at| &sent[at..]).filter(|tail| !tail.starts_with(b"//"));
+
+        let mut copy = Vec::new();
+        for tail in tails.take(MAX_SEGMENTS) {
+            for alias in Alias::of(tail) {
+                alias.write(tail, &mut copy);
+                if copy.len() > 1
+                    && reading.ends_with(&copy)
+                    && let Some(at) = self.path.windows(copy.len()).rposition(|it| it == copy)
+                {
+                    let start = self.path_start + at;
+                    return Some((start..start + copy.len(), tail));
+                }
+            }
+        }
+        None
+    }
+}
+
+/// Gives the `Location` in `headers` the spelling of the `sent` path, where it has a copy of `reading`.
+pub(super) fn restore_spelling(headers: &mut Vec<u8>, sent: &[u8], reading: &[u8]) {
+    let copied = Location::find(headers).and_then(|location| location.copied_text(sent, reading));
+
+    if let Some((range, text)) = copied {
+        headers.splice(range, text.iter().copied());
+    }
+}
