@@ -314,8 +314,7 @@ fn redirects_and_headers_keep_the_client_s_text() {
         ("//old/a%2Fb?q", "/new/a%2Fb?q"),
         ("/@corp%2Fpkg", "https://b.test/@corp%2Fpkg"),
     ] {
-        let head = sites.get("site", target, "").head;
-        assert_eq!(support::http::header(&head, "location"), Some(location), "{target}");
+        assert_eq!(sites.get("site", target, "").field("location"), Some(location), "{target}");
     }
 
     let response = sites.get("site", "/twin", "X-Key: real\r\nX_Key: forged\r\n");
