@@ -5,7 +5,7 @@ use std::sync::Arc;
 use shards::ids::{ShardId, SlotId};
 use shards::partition::Partition;
 use shards::time::{Nanos, Now};
-use store::journal::{FrameHead, Loader, Position, Record, Recorder, Replay};
+use store::journal::{FrameHead, Loader, Position, Record, Recorder, Replay, Replayed};
 use store::stats::ShardStats;
 use store::{ScanCursor, Store, StoreConfig};
 
@@ -51,7 +51,10 @@ pub fn stored_records(data: &[u8]) {
     let head = FrameHead { len, position: Position(1), ..FrameHead::default() };
     let mut replay = Replay::new(Position(1));
     let mut replayed = 0;
-    let whole = replay.frame(&head, data, &mut |_, records| replayed += 8 + records.len());
+    let whole = replay.frame(&head, data, &mut |_, batch| match batch {
+        Replayed::Records(records) => replayed += 8 + records.len(),
+        Replayed::Long { .. } => panic!("a long batch spans several frames"),
+    });
     assert!(whole.is_ok() && replayed <= data.len(), "no more comes out than went in");
 
     // Skip writes at large offsets, which would only slow down the fuzzer.

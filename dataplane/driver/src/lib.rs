@@ -14,6 +14,7 @@ mod registry;
 pub mod telemetry;
 pub mod thread_scheduling;
 pub mod tls;
+pub mod trim;
 pub mod worker_thread;
 
 pub use self::clients::{ClientCounter, ClientCounts};

@@ -110,6 +110,12 @@ impl<D: Disk> BlockReader<D> {
         self.depth = DEPTH / 2;
     }
 
+    /// Continues at `offset`, which must be that of a block.
+    pub(super) fn seek(&mut self, offset: u64) {
+        self.pieces.clear();
+        self.requested = offset;
+    }
+
     fn ask(&mut self) {
         while self.pieces.len() < self.depth && self.requested < self.len {
             let ring = self.ring.as_ref().filter(|ring| ring.responds());

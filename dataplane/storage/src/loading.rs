@@ -1,7 +1,8 @@
 //! Delivers recovered records to the shards that now own their slots.
 //!
 //! Each shard has a ring of record chunks, each small enough for one event loop turn. The recovery
-//! thread blocks while a ring is full; a shard never blocks.
+//! thread blocks while a ring is full; a shard never blocks. No shard gets far ahead of another, since
+//! its new keys may need the memory of those that the other has yet to delete.
 //!
 //! ```text
 //! files -> recovery thread -- Homes --ring--> LoadPort -> store of shard 0
@@ -10,8 +11,10 @@
 
 #![forbid(unsafe_code)]
 
+mod heap;
+
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -26,6 +29,7 @@ use store::snapshot::{ChunkHead, Positions};
 use store::{ScanCursor, Store};
 
 use super::port::Wake;
+use heap::HeapTrimmer;
 use lock_free::channel::ring::{Receiver, Sender, ring};
 
 /// Target size of one chunk of records sent to a shard during recovery: about a thousand keys,
@@ -34,6 +38,11 @@ const CHUNK_BYTES: usize = 128 << 10;
 /// Maximum number of chunks queued per shard: 2 MB, which keeps the shard busy during a read,
 /// and fits beside the keys of a full node.
 const PORTIONS: usize = 16;
+/// Bytes of records for each key shard after which the shards confirm their progress. The recovery
+/// thread is at most two such rounds ahead of the slowest shard.
+const ROUND_BYTES_PER_SHARD: usize = 512 << 10;
+/// Minimum size of a round, which keeps a single shard busy during a read.
+const MIN_ROUND_BYTES: usize = 1 << 20;
 /// Interval at which the recovery thread checks on a shard that it waits for.
 const POLL_INTERVAL: Duration = Duration::from_micros(100);
 
@@ -46,6 +55,8 @@ enum LoadItem {
     Known(Arc<Positions>),
     /// Batches from the journal.
     Batches(Batches),
+    /// One long record of the batch at this position.
+    LongRecord(Position, Vec<u8>),
     /// Asks for the value that a RENAME or COPY passes to another shard. The recovery thread waits
     /// for the response.
     TakeSource(CrossShardTransfer, flume::Sender<Option<TransferredValue>>),
@@ -68,6 +79,8 @@ struct Shared {
     closed: AtomicBool,
     /// Number of shards that have finished loading.
     done: AtomicU16,
+    /// The memory of the keys that all shards have loaded.
+    key_bytes: AtomicU64,
 }
 
 /// A shard's receiving end of the recovered records.
@@ -75,13 +88,17 @@ pub struct LoadPort {
     from: Receiver<LoadItem>,
     loader: Loader,
     shared: Arc<Shared>,
+    /// Whether the store must be compacted further before the next item.
+    is_compacting: bool,
+    /// This shard's part of [`Shared::key_bytes`].
+    key_bytes: u64,
     done: bool,
 }
 
 /// Outcome of [`LoadPort::step`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LoadStep {
-    /// One chunk was loaded, and more may be ready.
+    /// One chunk was loaded or one step of compaction done, and more may be ready.
     Loaded,
     /// No records are queued. The shard is woken when more arrive.
     Waiting,
@@ -106,6 +123,11 @@ impl LoadPort {
         if self.done {
             return Ok(LoadStep::Done);
         }
+        if self.is_compacting {
+            self.is_compacting = store.compact_while_filling(now);
+            return Ok(LoadStep::Loaded);
+        }
+
         // Read the flag first: everything sent before the close is then in the ring.
         let closed = self.shared.closed.load(Ordering::Acquire);
         let Some(chunk) = self.from.pop() else {
@@ -120,6 +142,7 @@ impl LoadPort {
                 let mut each = batches.iter();
                 each.try_for_each(|(at, records)| self.loader.batch(store, at, records, now))
             }
+            LoadItem::LongRecord(at, record) => self.loader.batch(store, at, &record, now),
             LoadItem::TakeSource(transfer, response) => {
                 let value = self.loader.take_source(store, &transfer, now);
                 // The send fails only if recovery has stopped.
@@ -149,7 +172,15 @@ impl LoadPort {
             let _ = self.shared.error.set(error);
             return Err(error);
         }
+
+        self.is_compacting = store.compact_while_filling(now);
+        self.report_memory(store.memory_used() as u64);
         Ok(LoadStep::Loaded)
+    }
+
+    fn report_memory(&mut self, key_bytes: u64) {
+        let change = key_bytes.wrapping_sub(std::mem::replace(&mut self.key_bytes, key_bytes));
+        self.shared.key_bytes.fetch_add(change, Ordering::Relaxed);
     }
 }
 
@@ -179,6 +210,16 @@ pub struct LoadRouter<F = fn(ShardId)> {
     shared: Arc<Shared>,
     /// Journal batches buffered for each shard.
     batches: Vec<Batches>,
+    round: Round,
+    trimmer: Option<HeapTrimmer>,
+}
+
+/// The records that have been routed since the shards were last asked to confirm their progress.
+#[derive(Default)]
+struct Round {
+    bytes: usize,
+    /// The shards' confirmations of the previous round.
+    previous: Option<flume::Receiver<()>>,
 }
 
 impl<F> Drop for LoadRouter<F> {
@@ -191,13 +232,15 @@ impl<F> Drop for LoadRouter<F> {
 impl LoadRouter {
     /// Creates the router, and a receiving end for each shard of `partition`.
     pub fn new(partition: Partition, wakes: Vec<Wake>) -> (Self, Vec<LoadPort>) {
-        Self::inline(partition, wakes, |_| ())
+        let (mut router, ports) = Self::inline(partition, wakes, |_| ());
+        router.trimmer = HeapTrimmer::new();
+        (router, ports)
     }
 }
 
 impl<F: FnMut(ShardId)> LoadRouter<F> {
     /// Like [`LoadRouter::new`], for shards that run on the recovery's own thread. `after_send` must
-    /// let the shard load the item, so that the router never has to wait.
+    /// let the shard take a step. It is also called while the router waits.
     pub fn inline(partition: Partition, wakes: Vec<Wake>, after_send: F) -> (Self, Vec<LoadPort>) {
         assert_eq!(wakes.len(), usize::from(partition.shards()), "each shard can be woken");
         let shared = Arc::<Shared>::default();
@@ -207,12 +250,30 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
             .map(|(shard, wake)| {
                 let (to, from) = ring(PORTIONS);
                 let loader = Loader::new(partition.slots(shard));
-                let port = LoadPort { from, loader, shared: shared.clone(), done: false };
+                let port = LoadPort {
+                    from,
+                    loader,
+                    shared: shared.clone(),
+                    is_compacting: false,
+                    key_bytes: 0,
+                    done: false,
+                };
                 ((to, wake), port)
             })
             .unzip();
         let batches = lanes.iter().map(|_| Batches::default()).collect();
-        (Self { after_send, partition, lanes, shared, batches }, ports)
+        (
+            Self {
+                after_send,
+                partition,
+                lanes,
+                shared,
+                batches,
+                round: Round::default(),
+                trimmer: None,
+            },
+            ports,
+        )
     }
 
     /// The number of shards that get keys.
@@ -239,6 +300,62 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
             }
             rest = after;
         }
+        self.add_to_round(records.len())
+    }
+
+    /// Like [`Self::chunk`], for a piece of a long chunk. A long record is not copied.
+    pub(super) fn chunk_piece(&mut self, head: &ChunkHead, piece: Vec<u8>) -> Result<(), Stopped> {
+        let Some(home) = self.home_of_long_record(&piece) else { return self.chunk(head, &piece) };
+
+        let bytes = piece.len();
+        self.send(home, LoadItem::Chunk(head.from..head.to, piece))?;
+        self.add_to_round(bytes)
+    }
+
+    /// Like [`Self::batch`], for a piece of a long batch. A long record is not copied.
+    pub(super) fn batch_piece(&mut self, at: Position, piece: Vec<u8>) -> Result<(), Stopped> {
+        let Some(home) = self.home_of_long_record(&piece) else { return self.batch(at, &piece) };
+
+        let bytes = piece.len();
+        self.end_batch(home, at, 1)?;
+        self.send(home, LoadItem::LongRecord(at, piece))?;
+        self.add_to_round(bytes)
+    }
+
+    /// The shard that needs `piece`, if that is a single long record of a collection.
+    fn home_of_long_record(&self, piece: &[u8]) -> Option<ShardId> {
+        let mut rest = piece;
+        let record = Record::next(&mut rest).ok()??;
+        let (Record::Collection { slot, .. } | Record::Part { slot, .. }) = record else {
+            return None;
+        };
+
+        (piece.len() > CHUNK_BYTES && rest.is_empty()).then(|| self.partition.home(slot))
+    }
+
+    /// Counts routed records. If they end a round, waits until the shards have loaded the one before.
+    fn add_to_round(&mut self, bytes: usize) -> Result<(), Stopped> {
+        let limit = MIN_ROUND_BYTES.max(ROUND_BYTES_PER_SHARD * usize::from(self.key_shards()));
+        self.round.bytes += bytes;
+        if self.round.bytes < limit {
+            return Ok(());
+        }
+
+        let confirmations = self.send_barrier()?;
+        if let Some(previous) = self.round.previous.take() {
+            self.wait_for_all(&previous)?;
+        }
+
+        // A long record must be gone before the next one is read.
+        if std::mem::take(&mut self.round.bytes) >= 2 * limit {
+            self.wait_for_all(&confirmations)?;
+        } else {
+            self.round.previous = Some(confirmations);
+        }
+
+        if let Some(trimmer) = &mut self.trimmer {
+            trimmer.check(self.shared.key_bytes.load(Ordering::Relaxed));
+        }
         Ok(())
     }
 
@@ -254,7 +371,9 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
         } else {
             self.divide(at, records)?;
         }
-        (0..self.partition.shards()).try_for_each(|n| self.end_batch(ShardId(n), at, CHUNK_BYTES))
+        (0..self.partition.shards())
+            .try_for_each(|n| self.end_batch(ShardId(n), at, CHUNK_BYTES))?;
+        self.add_to_round(records.len())
     }
 
     /// Ends a shard's part of the batch `at`, and sends its buffered batches if they have at least
@@ -304,7 +423,7 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
     }
 
     /// Waits for a shard's response.
-    fn receive<T>(&self, receiver: &flume::Receiver<T>) -> Result<T, Stopped> {
+    fn receive<T>(&mut self, receiver: &flume::Receiver<T>) -> Result<T, Stopped> {
         loop {
             match receiver.recv_timeout(POLL_INTERVAL) {
                 Ok(response) => return Ok(response),
@@ -313,7 +432,13 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
                 Err(flume::RecvTimeoutError::Disconnected) => std::thread::sleep(POLL_INTERVAL),
             }
             self.check()?;
+            self.run_inline_shards();
         }
+    }
+
+    /// Lets shards on this thread go on while the router waits, since a compaction takes several steps.
+    fn run_inline_shards(&mut self) {
+        (0..self.partition.shards()).map(ShardId).for_each(&mut self.after_send);
     }
 
     fn flush(&mut self) -> Result<(), Stopped> {
@@ -323,10 +448,21 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
 
     /// Flushes the buffered batches, and waits until the shards have loaded all that was sent.
     pub(super) fn drain(&mut self) -> Result<(), Stopped> {
+        let confirmations = self.send_barrier()?;
+        self.wait_for_all(&confirmations)
+    }
+
+    /// Flushes the buffered batches. Each shard confirms once it has loaded all that was sent.
+    fn send_barrier(&mut self) -> Result<flume::Receiver<()>, Stopped> {
         self.flush()?;
-        let (response, responses) = flume::unbounded();
+
+        let (response, confirmations) = flume::unbounded();
         self.each(|_| LoadItem::Barrier(response.clone()))?;
-        (0..self.partition.shards()).try_for_each(|_| self.receive(&responses))
+        Ok(confirmations)
+    }
+
+    fn wait_for_all(&mut self, confirmations: &flume::Receiver<()>) -> Result<(), Stopped> {
+        (0..self.partition.shards()).try_for_each(|_| self.receive(confirmations))
     }
 
     /// Flushes the buffered batches, and waits until all shards have finished loading.
@@ -335,6 +471,7 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
         self.each(|_| LoadItem::End)?;
         while self.shared.done.load(Ordering::Acquire) < self.partition.shards() {
             self.check()?;
+            self.run_inline_shards();
             std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
@@ -370,6 +507,7 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
                 }
                 Err(back) => chunk = back,
             }
+            self.run_inline_shards();
             std::thread::sleep(POLL_INTERVAL);
         }
     }

@@ -6,6 +6,8 @@
 
 #![forbid(unsafe_code)]
 
+mod batches;
+mod chunks;
 mod follow;
 mod scan;
 mod sections;
@@ -19,8 +21,8 @@ use std::sync::Arc;
 use base::ids::ShardId;
 use store::Hasher;
 use store::journal::{
-    BLOCK_BYTES, FileHeader, FileKind, HeaderError, LoadError, Position, Replay, Salt, ScanEnd,
-    Scanned,
+    BLOCK_BYTES, FileHeader, FileKind, HeaderError, LoadError, Position, RecordSplitter, Salt,
+    ScanEnd, Scanned,
 };
 use store::snapshot::{ChunkHead, ChunkKind, Positions, places};
 
@@ -30,7 +32,9 @@ use super::disk::{Aligned, Disk, DiskFile};
 use super::headers::{self, SegmentHead};
 use super::loading::{LoadRouter, Stopped};
 use super::segments::{Closed, LogEnd, LogLocation};
-use super::snapshot_file::{ChunkError, path as snapshot_path, snapshots};
+use super::snapshot_file::{path as snapshot_path, snapshots};
+use batches::{BatchSender, Frame, FramePlace};
+use chunks::{ChunkBody, ChunkError, LongChunk};
 pub use follow::JournalFollower;
 use scan::FileScan;
 
@@ -320,12 +324,26 @@ impl<'a, D: Disk> Recovery<'a, D> {
                     last = Some((at, head));
                     false
                 }
-                Ok((head, records)) => {
-                    homes.chunk(&head, records)?;
-                    self.found.snapshot_entries += u64::from(head.entries);
-                    if self.on_damage == (OnDamage::Skip { has_seed: false }) {
-                        keys.extend(places(&hasher, &head, records).map_err(LoadError::from)?);
+                Ok((head, body)) => {
+                    let mut note_keys = |records: &[u8]| -> Result<(), LoadError> {
+                        if self.on_damage == (OnDamage::Skip { has_seed: false }) {
+                            keys.extend(places(&hasher, &head, records)?);
+                        }
+                        Ok(())
+                    };
+
+                    match body {
+                        ChunkBody::Short(records) => {
+                            homes.chunk(&head, records)?;
+                            note_keys(records)?;
+                        }
+                        ChunkBody::Long(chunk) => split_chunk(chunk, path, |piece| {
+                            note_keys(&piece)?;
+                            Ok(homes.chunk_piece(&head, piece)?)
+                        })?,
                     }
+
+                    self.found.snapshot_entries += u64::from(head.entries);
                     heads.push(head);
                     true
                 }
@@ -372,7 +390,8 @@ impl<'a, D: Disk> Recovery<'a, D> {
         // Start with the last segment that begins at or before the first needed batch.
         let early = |segment: &Segment| segment.head.first_position <= known.next();
         let from = segments.iter().rposition(early).unwrap_or(0);
-        let mut replay = Replay::new(known.next());
+        let mut batches =
+            BatchSender::new(self.bulk.disk().clone(), self.place(), known.next(), known);
         for (at, segment) in segments.iter().enumerate() {
             let first = segment.head.first_position;
             let next = segments.get(at + 1);
@@ -387,19 +406,22 @@ impl<'a, D: Disk> Recovery<'a, D> {
                 if first > known.next() {
                     self.damage(&segment.path, 0, "earlier segments are missing")?;
                 }
-                replay = Replay::new(first);
-            } else if let Err(gap) = replay.begin_segment(first) {
+                batches.replay.skip_to(first);
+            } else if let Err(gap) = batches.replay.begin_segment(first) {
                 self.damage(&segment.path, 0, &gap.to_string())?;
-                replay.skip_to(first);
+                batches.replay.skip_to(first);
             }
             if next.is_some_and(|next| next.number != segment.number + 1) {
                 self.damage(&segment.path, 0, "the next segment is missing")?;
             }
-            self.segment(segment, next, &mut replay, homes)?;
+            self.segment(segment, next, &mut batches, homes)?;
             self.advance(self.seen.read + segment.len);
-            let next_position = next.map_or(replay.next(), |next| next.head.first_position);
+            let next_position = next.map_or(batches.replay.next(), |next| next.head.first_position);
             self.found.closed.push(Closed { number: segment.number, next_position });
         }
+
+        let replay = batches.replay;
+        self.found.batches = batches.count;
         self.found.end.position = replay.next();
         if let Some(last) = segments.last() {
             self.found.end.segment = last.number + 1;
@@ -420,7 +442,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         &mut self,
         segment: &Segment,
         next: Option<&Segment>,
-        replay: &mut Replay,
+        batches: &mut BatchSender<D>,
         homes: &mut LoadRouter<impl FnMut(ShardId)>,
     ) -> Result<(), RecoverError> {
         let path = &segment.path;
@@ -430,25 +452,19 @@ impl<'a, D: Disk> Recovery<'a, D> {
         let mut scan = FileScan::open(self.bulk, path, salt, segment.head.first_frame, end)
             .map_err(&io_error)?;
 
-        let mut stopped = Ok(());
         loop {
+            let offset = (BLOCK_BYTES + scan.offset()) as u64;
             match scan.step().map_err(&io_error)? {
                 Scanned::Frame(head, payload) => {
-                    let mut batches = 0;
-                    let mut batch = |at, records: &[u8]| {
-                        batches += 1;
-                        if stopped.is_ok() {
-                            stopped = homes.batch(at, records);
-                        }
-                    };
-                    if let Err(gap) = replay.frame(&head, payload, &mut batch) {
+                    let place = FramePlace { segment: segment.number, salt, offset };
+                    let frame = Frame { place, head, payload };
+
+                    if let Some(gap) = batches.frame(&frame, homes)? {
                         self.damage(path, 0, &gap.to_string())?;
-                        replay.skip_to(head.position);
-                        // Cannot fail: the replay now expects this frame's position.
-                        let _ = replay.frame(&head, payload, &mut batch);
+                        batches.replay.skip_to(head.position);
+                        // There is no gap now: the replay expects this frame's position.
+                        batches.frame(&frame, homes)?;
                     }
-                    self.found.batches += batches;
-                    stopped?;
                 }
                 Scanned::End(ScanEnd::End { at, torn }) => {
                     if next.is_none() {
@@ -460,6 +476,8 @@ impl<'a, D: Disk> Recovery<'a, D> {
                 Scanned::End(ScanEnd::Damaged { at, .. }) => {
                     let at = (BLOCK_BYTES + at) as u64;
                     self.damage(path, at, "a synced frame is unreadable")?;
+                    // The next intact frame may continue another batch.
+                    batches.replay.skip_to(batches.replay.next());
                     if !scan.skip_damage().map_err(&io_error)? {
                         break;
                     }
@@ -479,6 +497,29 @@ impl<'a, D: Disk> Recovery<'a, D> {
         let cut = file.truncate(len).and_then(|()| file.sync());
         cut.map_err(self.io(path))
     }
+}
+
+/// Passes the records of a long chunk of the snapshot `path` to `send`, in pieces.
+fn split_chunk<D: Disk>(
+    mut chunk: LongChunk<'_, D>,
+    path: &Path,
+    mut send: impl FnMut(Vec<u8>) -> Result<(), RecoverError>,
+) -> Result<(), RecoverError> {
+    let failed = |error| {
+        let error = match error {
+            ChunkError::Io(error) => error,
+            ChunkError::Damaged => batches::changed(),
+        };
+        RecoverError::Io { path: path.to_owned(), error }
+    };
+
+    let mut splitter = RecordSplitter::default();
+    while let Some(mut input) = chunk.next_bytes().map_err(failed)? {
+        while let Some(piece) = splitter.next_piece(&mut input).map_err(LoadError::from)? {
+            send(piece)?;
+        }
+    }
+    send(splitter.finish().map_err(LoadError::from)?)
 }
 
 /// A journal segment found on disk.

@@ -1,4 +1,4 @@
-//! Writes and reads snapshot files.
+//! Writes and lists snapshot files.
 //!
 //! A snapshot gets its final name only when it is complete and the journal is durable up to its
 //! end, because it may hold half of an operation whose other half is in the journal.
@@ -13,7 +13,7 @@ use store::journal::{BLOCK_BYTES, FileHeader, FileKind, NodeId, Position, Salt};
 use store::snapshot::{CHUNK_HEAD_BYTES, Chunk, ChunkHead, ChunkKind};
 use store::{ExportId, ScanCursor};
 
-use super::bulk::{BlockReader, BlockWriter, Bulk};
+use super::bulk::{BlockWriter, Bulk};
 use super::disk::{Disk, unfinished};
 
 /// A snapshot that is being written.
@@ -231,116 +231,4 @@ pub(super) fn path(dir: &Path, number: u64) -> PathBuf {
 /// Lists the numbers of the published snapshots, in ascending order.
 pub(super) fn snapshots<D: Disk>(disk: &D, dir: &Path) -> io::Result<Vec<u64>> {
     Ok(disk.list(dir)?.iter().filter_map(|name| name.parse().ok()).collect())
-}
-
-/// Error from reading a snapshot chunk.
-#[derive(Debug)]
-pub(super) enum ChunkError {
-    /// An I/O operation failed.
-    Io(io::Error),
-    /// The chunk is corrupt or truncated.
-    Damaged,
-}
-
-impl From<io::Error> for ChunkError {
-    fn from(error: io::Error) -> Self {
-        Self::Io(error)
-    }
-}
-
-/// Reads the chunks of a snapshot one after the other.
-pub(super) struct ChunkReader<D: Disk> {
-    file: BlockReader<D>,
-    salt: Salt,
-    /// Bytes read from the file; those from `at` on are unconsumed.
-    buffer: Vec<u8>,
-    at: usize,
-    /// File offset of the next chunk.
-    pub(super) offset: u64,
-}
-
-impl<D: Disk> ChunkReader<D> {
-    /// Starts reading after the file's header block.
-    pub(super) fn new(file: BlockReader<D>, salt: Salt) -> io::Result<Self> {
-        let mut reader = Self { file, salt, buffer: Vec::new(), at: 0, offset: 0 };
-        if reader.fill(BLOCK_BYTES)? {
-            reader.skip(BLOCK_BYTES);
-        }
-        Ok(reader)
-    }
-
-    /// Starts at the first intact chunk in the next `max_bytes` of a file that is being read from
-    /// `offset`. `None` if no chunk begins there.
-    pub(super) fn find(
-        file: BlockReader<D>,
-        salt: Salt,
-        offset: u64,
-        max_bytes: u64,
-    ) -> io::Result<Option<Self>> {
-        let mut reader = Self { file, salt, buffer: Vec::new(), at: 0, offset };
-        while reader.offset < offset + max_bytes && reader.fill(CHUNK_HEAD_BYTES)? {
-            match reader.peek() {
-                Ok(_) => return Ok(Some(reader)),
-                Err(ChunkError::Damaged) => reader.skip(1),
-                Err(ChunkError::Io(error)) => return Err(error),
-            }
-        }
-        Ok(None)
-    }
-
-    /// The next chunk and its records.
-    pub(super) fn next(&mut self) -> Result<(ChunkHead, &[u8]), ChunkError> {
-        let head = self.peek()?;
-        let (at, len) = (self.at + CHUNK_HEAD_BYTES, head.len as usize);
-        self.skip(CHUNK_HEAD_BYTES + len);
-        Ok((head, &self.buffer[at..at + len]))
-    }
-
-    /// Buffers and verifies the next chunk.
-    fn peek(&mut self) -> Result<ChunkHead, ChunkError> {
-        if !self.fill(CHUNK_HEAD_BYTES)? {
-            return Err(ChunkError::Damaged);
-        }
-        let head = self.buffer[self.at..].first_chunk().ok_or(ChunkError::Damaged)?;
-        let (head, sum) = ChunkHead::decode(head, self.salt).ok_or(ChunkError::Damaged)?;
-        let len = usize::try_from(head.len).map_err(|_| ChunkError::Damaged)?;
-        if head.len > self.file.len() || !self.fill(CHUNK_HEAD_BYTES + len)? {
-            return Err(ChunkError::Damaged);
-        }
-        let at = self.at + CHUNK_HEAD_BYTES;
-        let sound = self.salt.sum(&self.buffer[at..at + len]) == sum;
-        if !sound {
-            return Err(ChunkError::Damaged);
-        }
-        Ok(head)
-    }
-
-    /// Skips to the next valid chunk header. Returns `false` if there is none.
-    pub(super) fn skip_damage(&mut self) -> io::Result<bool> {
-        self.skip(1);
-        while self.fill(CHUNK_HEAD_BYTES)? {
-            let head = self.buffer[self.at..].first_chunk();
-            if head.is_some_and(|head| ChunkHead::decode(head, self.salt).is_some()) {
-                return Ok(true);
-            }
-            self.skip(1);
-        }
-        Ok(false)
-    }
-
-    fn skip(&mut self, bytes: usize) {
-        self.at += bytes;
-        self.offset += bytes as u64;
-    }
-
-    /// Buffers at least `bytes` bytes. Returns `false` if the file ends first.
-    fn fill(&mut self, bytes: usize) -> io::Result<bool> {
-        while self.buffer.len() - self.at < bytes {
-            let Some(piece) = self.file.next_piece()? else { return Ok(false) };
-            self.buffer.drain(..self.at);
-            self.at = 0;
-            self.buffer.extend_from_slice(piece);
-        }
-        Ok(true)
-    }
 }

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 
 use base::ids::ShardId;
 use store::journal::{
-    BLOCK_BYTES, FileHeader, FileKind, FrameHead, MAX_FRAME_BYTES, Position, Replay, Scanned,
-    SegmentScan,
+    BLOCK_BYTES, FileHeader, FileKind, FrameHead, MAX_FRAME_BYTES, Position, Scanned, SegmentScan,
 };
 
+use super::batches::{BatchSender, Frame, FramePlace};
 use super::{RecoverError, Recovered, Recovery};
 use crate::directory::SNAPSHOTS;
 use crate::disk::{Aligned, Disk, DiskFile};
@@ -43,7 +43,7 @@ pub struct JournalFollower<D: Disk> {
     first: (u64, Position),
     /// The position up to which the journal must be read for the snapshot to be consistent.
     snapshot_end: Position,
-    replay: Replay,
+    batches: BatchSender<D>,
     /// The number of the first frame that has not been replayed.
     next_frame: u64,
     window: Aligned,
@@ -71,7 +71,12 @@ impl<D: Disk> Recovery<'_, D> {
             .ok_or_else(|| damaged(&location.dir, 0, "earlier segments are missing"))??;
         Ok(JournalFollower {
             first: (segment.number, segment.head.first_position),
-            replay: Replay::new(segment.head.first_position),
+            batches: BatchSender::new(
+                disk.clone(),
+                location.clone(),
+                segment.head.first_position,
+                known.earliest(),
+            ),
             next_frame: segment.frame,
             root: self.root.to_owned(),
             window: Aligned::new(WINDOW_BYTES),
@@ -135,14 +140,16 @@ impl<D: Disk> JournalFollower<D> {
         let mut scan = SegmentScan::new(&self.window[..len], segment.head.salt, segment.frame, end);
         while let Scanned::Frame(head, payload) = scan.step() {
             if head.sequence == self.next_frame {
-                let mut sent = Ok(());
-                let replayed = self.replay.frame(&head, payload, &mut |at, records| {
-                    self.recovered.batches += 1;
-                    sent = sent.and_then(|()| router.batch(at, records));
-                });
-                let path = || self.location.segment(segment.number);
-                replayed.map_err(|gap| damaged(&path(), segment.offset, &gap.to_string()))?;
-                sent?;
+                let place = FramePlace {
+                    segment: segment.number,
+                    salt: segment.head.salt,
+                    offset: segment.offset,
+                };
+                if let Some(gap) = self.batches.frame(&Frame { place, head, payload }, router)? {
+                    let path = self.location.segment(segment.number);
+                    return Err(damaged(&path, segment.offset, &gap.to_string()));
+                }
+
                 self.next_frame += 1;
                 self.recovered.bytes += head.frame_bytes() as u64;
             }
@@ -188,7 +195,10 @@ impl<D: Disk> JournalFollower<D> {
         if self.segment.frame < self.next_frame {
             return Ok(());
         }
-        self.replay.begin_segment(next_position).map_err(|gap| self.damaged(&gap.to_string()))
+        self.batches
+            .replay
+            .begin_segment(next_position)
+            .map_err(|gap| self.damaged(&gap.to_string()))
     }
 
     fn damaged(&self, reason: &str) -> RecoverError {
@@ -205,7 +215,7 @@ impl<D: Disk> JournalFollower<D> {
         router: &mut LoadRouter<impl FnMut(ShardId)>,
     ) -> Result<Recovered, RecoverError> {
         while self.step(router)? {}
-        let (position, end) = (self.replay.next(), end.max(self.snapshot_end));
+        let (position, end) = (self.batches.replay.next(), end.max(self.snapshot_end));
         if position <= end {
             let last = position.previous().0;
             return Err(self.damaged(&format!("it ends at batch {last} instead of {}", end.0)));
@@ -224,6 +234,7 @@ impl<D: Disk> JournalFollower<D> {
         Ok(Recovered {
             end: LogEnd { segment: self.segment.number + 1, frame: self.next_frame, position },
             closed: closed.collect(),
+            batches: self.batches.count,
             next_snapshot: stored.last().map_or(1, |number| number + 1),
             ..self.recovered
         })

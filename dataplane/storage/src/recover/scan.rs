@@ -82,6 +82,11 @@ impl<'a, D: Disk> FileScan<'a, D> {
         self.next
     }
 
+    /// The offset of the next frame.
+    pub(super) fn offset(&self) -> usize {
+        self.at
+    }
+
     /// Returns the next frame, or the reason why there is none.
     pub(super) fn step(&mut self) -> io::Result<Scanned<'_>> {
         let at = self.at;

@@ -8,9 +8,9 @@ use std::path::Path;
 
 use store::journal::{BLOCK_BYTES, Salt};
 
+use super::chunks::ChunkReader;
 use crate::bulk::Bulk;
 use crate::disk::Disk;
-use crate::snapshot_file::ChunkReader;
 
 /// Minimum size of a section, which is also about the memory of its reader.
 const MIN_SECTION_BYTES: u64 = 4 << 20;

@@ -5,6 +5,7 @@
 //! `--nocapture` prints what has happened.
 
 mod loading;
+mod long_values;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -129,6 +130,11 @@ impl World {
             self.recorder.record_entry(&self.store.stored_entry(DB, hashed).expect("it is there"));
             model.insert(key, value);
         }
+        self.append(model)
+    }
+
+    /// Appends the recorded changes to the journal as one batch, whose result is `model`.
+    fn append(&mut self, model: Model) -> Result<(), LogError> {
         let position = Position(self.first + self.history.len() as u64);
         self.recorder.end_batch(position);
         self.history.push(model);

@@ -6,11 +6,13 @@
 
 #![forbid(unsafe_code)]
 
+use std::ops::Range;
+
 use base::ids::{DbId, SlotId};
 
 use super::part::{count_strings, take_string};
 use super::record::{CollectionHead, begin, finish};
-use super::{Bytes, Part, PartLog, Record, put_string};
+use super::{Bytes, LongString, Part, PartLog, Record, put_string};
 use crate::store::types::stream::{StreamId, StreamOp};
 use crate::store::{End, StoredCollection, WrittenPrefix, export_sketch};
 
@@ -29,6 +31,8 @@ pub(crate) enum Progress {
     Stream(StreamId),
     /// This prefix of a JSON document is written.
     Json(WrittenPrefix),
+    /// These bytes of a string remain. Later ones arrive as changes.
+    String(Range<usize>),
     /// The whole collection is written.
     Done,
 }
@@ -119,6 +123,28 @@ pub(crate) fn encode_chunk(
         });
     }
     next
+}
+
+/// Appends up to `max_bytes` more of a long string, and returns the new progress.
+pub(crate) fn encode_string_chunk(
+    string: LongString<'_>,
+    value: &[u8],
+    progress: Progress,
+    max_bytes: usize,
+    out: &mut Vec<u8>,
+) -> Progress {
+    let rest = if let Progress::String(rest) = progress {
+        rest
+    } else {
+        string.clear(out);
+        string.extend_to(value.len(), out);
+        0..value.len()
+    };
+
+    let end = rest.end.min(rest.start + max_bytes);
+    string.write(rest.start, &value[rest.start..end], out);
+
+    if end == rest.end { Progress::Done } else { Progress::String(end..rest.end) }
 }
 
 /// For a collection that a snapshot is writing in chunks, appends the part of a concurrent change

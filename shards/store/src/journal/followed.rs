@@ -54,6 +54,12 @@ impl FollowedKeys {
         match record {
             // The snapshot writes a key's expiry last.
             Record::Expiry { .. } => {}
+            Record::Written { db, slot, key, .. } => {
+                if !self.is_invalidated && self.has(*slot, *db, key) {
+                    record.encode(&mut self.changes);
+                    self.limit_changes();
+                }
+            }
             Record::Emptied { slots, .. } | Record::Swapped { slots, .. } => {
                 self.is_invalidated |= slots.contains(&self.slot);
             }
@@ -76,9 +82,14 @@ impl FollowedKeys {
             && self.has(slot, db, key)
         {
             self.changes.extend_from_slice(records);
-            if self.changes.len() > MAX_CHANGES {
-                (self.is_invalidated, self.changes) = (true, Vec::new());
-            }
+            self.limit_changes();
+        }
+    }
+
+    fn limit_changes(&mut self) {
+        if self.changes.len() > MAX_CHANGES {
+            self.is_invalidated = true;
+            self.changes = Vec::new();
         }
     }
 

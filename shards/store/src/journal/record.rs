@@ -519,6 +519,23 @@ pub fn split_records(records: &[u8], max: usize) -> (&[u8], &[u8]) {
     (records, &[])
 }
 
+/// For the beginning of an encoded [`Record::Set`], the size of all that precedes its value. The result
+/// is a lower bound until `record` has that size. `None` for any other record.
+pub(super) fn string_head_bytes(record: &[u8]) -> Option<usize> {
+    const FIXED_BYTES: usize = RECORD_HEAD_BYTES + 8;
+
+    let ([.., kind::SET, _, _, _], body) = record.split_first_chunk::<RECORD_HEAD_BYTES>()? else {
+        return None;
+    };
+    let Some(&[a, b, c, d, value_type, flags, _, _]) = body.first_chunk::<8>() else {
+        return Some(FIXED_BYTES);
+    };
+
+    let expiry_bytes = if flags & FLAG_EXPIRES == 0 { 0 } else { size_of::<u64>() };
+    let key_bytes = u32::from_le_bytes([a, b, c, d]) as usize;
+    (value_type == TYPE_STRING).then_some(FIXED_BYTES + expiry_bytes + key_bytes)
+}
+
 /// Iterates over runs of consecutive journal records in the same hash slot, yielding each run's
 /// database, slot and number of keys set. Stops silently at invalid input, which [`Record::next`]
 /// reports.

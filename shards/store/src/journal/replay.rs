@@ -8,6 +8,21 @@ use std::fmt;
 
 use super::{BatchHead, FrameHead, Position};
 
+/// Maximum length of a batch that is buffered while it spans frames.
+const MAX_BUFFERED_BYTES: u64 = 2 << 20;
+
+/// A complete batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Replayed<'a> {
+    /// The batch's records.
+    Records(&'a [u8]),
+    /// The batch was too long to be buffered, so the caller must read its frames again.
+    Long {
+        /// Length of the batch's records.
+        len: u64,
+    },
+}
+
 /// Error for missing or out-of-order batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Gap {
@@ -30,19 +45,61 @@ impl std::error::Error for Gap {}
 pub struct Replay {
     /// Position of the next batch to deliver.
     next: Position,
-    /// Header and records so far of a batch that continues in the next frame.
-    unfinished: Vec<u8>,
+    unfinished: Unfinished,
+}
+
+/// A batch that continues in the next frame.
+#[derive(Debug, Default)]
+struct Unfinished {
+    /// The header and the records so far. Of a long batch, only the beginning.
+    buffer: Vec<u8>,
+    received: u64,
+}
+
+impl Unfinished {
+    fn is_empty(&self) -> bool {
+        self.received == 0
+    }
+
+    fn clear(&mut self) {
+        self.buffer.clear();
+        self.received = 0;
+    }
+
+    fn extend(&mut self, bytes: &[u8]) {
+        self.received += bytes.len() as u64;
+        if self.long_len().is_none() {
+            self.buffer.extend_from_slice(bytes);
+        }
+    }
+
+    /// The length of the records, if they are too long to be buffered.
+    fn long_len(&self) -> Option<u64> {
+        let BatchHead(len) = BatchHead::decode(*self.buffer.first_chunk()?)?;
+        (len > MAX_BUFFERED_BYTES).then_some(len)
+    }
+
+    fn complete(&self) -> Option<Replayed<'_>> {
+        let Some(len) = self.long_len() else { return whole(&self.buffer).map(Replayed::Records) };
+
+        (self.received >= BatchHead::BYTES as u64 + len).then_some(Replayed::Long { len })
+    }
 }
 
 impl Replay {
     /// Starts replaying at position `first`.
     pub fn new(first: Position) -> Self {
-        Self { next: first, unfinished: Vec::new() }
+        Self { next: first, unfinished: Unfinished::default() }
     }
 
     /// The position after the last complete batch.
     pub fn next(&self) -> Position {
         self.next
+    }
+
+    /// The bytes so far of the batch that continues in the next frame, including its header.
+    pub fn unfinished_bytes(&self) -> u64 {
+        self.unfinished.received
     }
 
     /// Starts a segment whose first new batch is `first`. An unfinished batch continues there, or
@@ -67,13 +124,13 @@ impl Replay {
         &mut self,
         head: &FrameHead,
         payload: &[u8],
-        batch: &mut dyn FnMut(Position, &[u8]),
+        batch: &mut dyn FnMut(Position, Replayed<'_>),
     ) -> Result<(), Gap> {
         let (continues, mut rest) = payload.split_at(head.batch_at as usize);
         if !self.unfinished.is_empty() {
-            self.unfinished.extend_from_slice(continues);
-            if let Some(records) = whole(&self.unfinished) {
-                batch(self.next, records);
+            self.unfinished.extend(continues);
+            if let Some(complete) = self.unfinished.complete() {
+                batch(self.next, complete);
                 self.next = self.next.next();
                 self.unfinished.clear();
             }
@@ -84,10 +141,10 @@ impl Replay {
         self.expect(head.position)?;
         while !rest.is_empty() {
             let Some(records) = whole(rest) else {
-                self.unfinished.extend_from_slice(rest);
+                self.unfinished.extend(rest);
                 break;
             };
-            batch(self.next, records);
+            batch(self.next, Replayed::Records(records));
             self.next = self.next.next();
             rest = &rest[BatchHead::BYTES + records.len()..];
         }

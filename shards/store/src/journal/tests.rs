@@ -191,6 +191,11 @@ fn a_value_cannot_pose_as_a_frame() {
     assert_eq!(SegmentScan::new(&segment.bytes, other, 1, None).step(), end);
 }
 
+fn records_of(batch: super::Replayed<'_>) -> Vec<u8> {
+    let super::Replayed::Records(records) = batch else { panic!("a long batch") };
+    records.to_vec()
+}
+
 /// Splits batches into frames of `size` bytes, drops the last `lost` bytes, and replays the rest.
 fn replayed(lens: &[usize], size: usize, lost: usize) -> Vec<(u64, Vec<u8>)> {
     let (mut stream, mut starts) = (Vec::new(), Vec::new());
@@ -212,7 +217,7 @@ fn replayed(lens: &[usize], size: usize, lost: usize) -> Vec<(u64, Vec<u8>)> {
             ..FrameHead::default()
         };
         replay
-            .frame(&head, payload, &mut |at, records| seen.push((at.0, records.to_vec())))
+            .frame(&head, payload, &mut |at, batch| seen.push((at.0, records_of(batch))))
             .unwrap();
     }
     seen
@@ -247,7 +252,7 @@ fn unfinished_batch_is_continued_or_discarded() {
     let rest = FrameHead { len: 7, position: Position(2), batch_at: 7, ..FrameHead::default() };
     let mut seen = Vec::new();
     continues
-        .frame(&rest, b"defghij", &mut |at, records| seen.push((at, records.to_vec())))
+        .frame(&rest, b"defghij", &mut |at, batch| seen.push((at, records_of(batch))))
         .unwrap();
     assert_eq!(seen, [(Position(1), b"abcdefghij".to_vec())]);
 
@@ -255,7 +260,7 @@ fn unfinished_batch_is_continued_or_discarded() {
     void.begin_segment(Position(1)).unwrap();
     let other = [&BatchHead(1).encode()[..], b"x"].concat();
     let head = FrameHead { len: 9, position: Position(1), ..FrameHead::default() };
-    void.frame(&head, &other, &mut |_, records| assert_eq!(records, b"x")).unwrap();
+    void.frame(&head, &other, &mut |_, batch| assert_eq!(records_of(batch), b"x")).unwrap();
     assert_eq!(void.next(), Position(2));
     assert_eq!(
         started().begin_segment(Position(3)),

@@ -2,7 +2,7 @@
 //!
 //! The large collections at one cursor, in all databases, are written a part per step. Changes made
 //! between steps are appended too, so the chunk ends with the collections' current contents. If a
-//! key is replaced meanwhile, writing starts over.
+//! key is replaced meanwhile, writing starts over. A scan for another node treats long strings alike.
 //!
 //! ```text
 //! one chunk = part | changes, part | changes, part | changes, expiry, small entries
@@ -15,8 +15,11 @@ use std::mem::take;
 use base::ids::{DbId, SlotId};
 
 use super::walk::STEP_BYTES;
-use crate::journal::{Progress, Record, Recorder, Records, encode_change, encode_chunk};
-use crate::store::{Kind, ScanCursor, Store};
+use crate::journal::{
+    LongString, Progress, Record, Recorder, Records, encode_change, encode_chunk,
+    encode_string_chunk,
+};
+use crate::store::{Kind, LongStrings, ScanCursor, Store, StoredEntry};
 
 /// Number of a large collection's items that a snapshot writes in its first step, before their
 /// average size is known.
@@ -33,6 +36,7 @@ const MAX_ATTEMPTS: u32 = 8;
 pub(super) struct LargeCollectionWriter {
     at: ScanCursor,
     slot: SlotId,
+    strings: LongStrings,
     keys: Vec<LargeKey>,
     /// Keys that already have records in this snapshot chunk, including keys whose writing was
     /// restarted.
@@ -58,9 +62,9 @@ impl LargeKey {
 impl LargeCollectionWriter {
     /// Creates a writer for the large collections whose keys have the scan cursor `at`. There must
     /// be at least one.
-    pub(super) fn new(at: ScanCursor, slot: SlotId) -> Self {
+    pub(super) fn new(at: ScanCursor, slot: SlotId, strings: LongStrings) -> Self {
         let (keys, written) = (Vec::new(), Vec::new());
-        Self { at, slot, keys, written, attempts: 0, items: FIRST_ITEMS }
+        Self { at, slot, strings, keys, written, attempts: 0, items: FIRST_ITEMS }
     }
 
     pub(super) fn at(&self) -> ScanCursor {
@@ -102,11 +106,13 @@ impl LargeCollectionWriter {
     fn begin(&mut self, store: &Store, recorder: &mut Recorder) {
         self.attempts += 1;
         self.keys.clear();
-        store.large_collections(self.at, self.next(), &mut |entry| {
-            if let Some(collection) = &entry.collection {
-                let (db, name, kind) = (entry.db, entry.key.bytes().into(), collection.kind());
-                self.keys.push(LargeKey { db, name, kind, progress: Progress::NotStarted });
-            }
+        store.large_values(self.at, self.next(), self.strings, &mut |entry| {
+            self.keys.push(LargeKey {
+                db: entry.db,
+                name: entry.key.bytes().into(),
+                kind: kind_of(&entry),
+                progress: Progress::NotStarted,
+            });
         });
         let names = self.keys.iter().map(|key| (key.db, key.name.clone()));
         recorder.follow(self.slot, names.collect());
@@ -136,12 +142,21 @@ impl LargeCollectionWriter {
             key.progress = Progress::Done;
             return true;
         };
-        let Some(collection) = entry.collection.filter(|now| now.kind() == key.kind) else {
+        if kind_of(&entry) != key.kind {
             return false;
-        };
+        }
         if !self.written.iter().any(|(db, name)| key.is(*db, name)) {
             self.written.push((key.db, key.name.clone()));
         }
+
+        let Some(collection) = entry.collection else {
+            let string = LongString { db: key.db, slot: self.slot, key: &key.name };
+            let progress = take(&mut key.progress);
+            key.progress =
+                encode_string_chunk(string, entry.value.bytes(), progress, STEP_BYTES, out);
+            return true;
+        };
+
         let place = (key.db, self.slot, &*key.name);
         let before = out.len();
         key.progress = encode_chunk(place, &collection, take(&mut key.progress), self.items, out);
@@ -161,6 +176,9 @@ impl LargeCollectionWriter {
                 None => records.push(&Record::Removed { db, slot, key }),
                 Some(entry) if is_large(db, key) => {
                     records.push(&Record::Expiry { db, slot, key, expires: entry.expires });
+                    if !entry.meta.is_empty() {
+                        records.push(&Record::Meta { db, slot, key, meta: entry.meta });
+                    }
                 }
                 Some(_) => {}
             }
@@ -173,6 +191,10 @@ impl LargeCollectionWriter {
         });
         entries
     }
+}
+
+fn kind_of(entry: &StoredEntry<'_>) -> Kind {
+    entry.collection.map_or(Kind::String, |collection| collection.kind())
 }
 
 #[cfg(test)]

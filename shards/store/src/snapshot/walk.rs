@@ -13,7 +13,7 @@ use base::ids::SlotId;
 use super::large::LargeCollectionWriter;
 use super::{Chunk, ChunkKind};
 use crate::journal::{Position, Recorder, WholeValues};
-use crate::store::{ScanCursor, Store};
+use crate::store::{LongStrings, ScanCursor, Store};
 
 /// Target bytes copied per snapshot step: about 20 us.
 pub(super) const STEP_BYTES: usize = 64 << 10;
@@ -46,6 +46,7 @@ pub struct Walk {
     /// a RENAME, MOVE or COPY before the command, and a source in another slot after it.
     under_way: Option<WholeValues>,
     has_catalog: bool,
+    strings: LongStrings,
 }
 
 impl Walk {
@@ -62,6 +63,7 @@ impl Walk {
             within_slot: None,
             under_way: None,
             has_catalog: false,
+            strings: LongStrings::Lent,
         }
     }
 
@@ -69,6 +71,11 @@ impl Walk {
     /// slot 0, for a copy of the whole node.
     pub fn with_catalog(self) -> Self {
         Self { has_catalog: true, ..self }
+    }
+
+    /// Writes long strings in parts, like large collections, for a caller that copies each chunk.
+    pub fn with_strings_in_parts(self) -> Self {
+        Self { strings: LongStrings::InParts, ..self }
     }
 
     /// Whether the snapshot has covered all slots.
@@ -146,7 +153,7 @@ impl Walk {
     fn within_budget(&mut self, store: &Store, from: ScanCursor, to: ScanCursor) -> ScanCursor {
         let (mut total, mut large) = (0, false);
         self.weights.clear();
-        store.weigh(from, to, &mut |at, bytes, is_large| {
+        store.weigh(from, to, self.strings, &mut |at, bytes, is_large| {
             (total, large) = (total + bytes, large | is_large);
             self.weights.push((at, bytes, is_large));
         });
@@ -155,7 +162,8 @@ impl Walk {
         }
         self.parts = None;
         if self.weights.iter().any(|(at, _, is_large)| *is_large && *at == from) {
-            self.large = from.slot().map(|slot| LargeCollectionWriter::new(from, slot));
+            self.large =
+                from.slot().map(|slot| LargeCollectionWriter::new(from, slot, self.strings));
             return from;
         }
         self.weights.sort_unstable();

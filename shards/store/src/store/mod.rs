@@ -50,6 +50,7 @@ pub use persist::catalog::{
     Catalog, STANDBY_CURSOR, STORED_SCRIPT_PREFIX, Section, VERIFY_MARKER_PREFIX,
 };
 pub use persist::dump::{DumpChunk, DumpError};
+pub(crate) use persist::export::LongStrings;
 pub use persist::export::{StoredCollection, StoredEntry};
 pub use send_entry::SendEntry;
 pub use types::collections::{Change, View};

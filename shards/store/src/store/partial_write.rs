@@ -68,7 +68,9 @@ impl Db {
         let old = found.and_then(|found| self.value_of(Entry::read(&self.slab, found.ptr)).ok());
         let old = old.map_or(&b""[..], Value::bytes);
         let len = old.len().max(offset + bytes.len());
-        let mut builder = BlobBuilder::growing(len, self.memory.clone())?;
+        // An empty write announces the final length of a string that is loaded in parts.
+        let allocate = if bytes.is_empty() { BlobBuilder::new } else { BlobBuilder::growing };
+        let mut builder = allocate(len, self.memory.clone())?;
         builder.extend(&old[..old.len().min(offset)]);
         builder.extend_zero(offset.saturating_sub(old.len()));
         builder.extend(bytes);

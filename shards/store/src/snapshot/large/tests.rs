@@ -1,6 +1,7 @@
 //! Large collections that change during a snapshot are recovered exactly.
 
 mod documents;
+mod strings;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

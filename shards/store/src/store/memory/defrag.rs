@@ -30,6 +30,9 @@ const MIN_TRIM_BYTES: usize = 8 << 20;
 /// Evicted keys leave gaps that values of another size cannot use, so a pass must keep up with them.
 const VISITS_PER_EVICTION: usize = 16;
 
+/// Entries that one compaction step visits while the store is being filled: about 0.3 ms.
+const FILLING_BUDGET: usize = 4_096;
+
 /// Time and result of a store's last fragmentation check.
 #[derive(Debug, Default)]
 pub(in crate::store) struct DefragState {
@@ -47,6 +50,14 @@ pub(in crate::store) struct DefragState {
 }
 
 impl Store {
+    /// Does one step of compaction for a store that is being filled at startup, and does not tick.
+    /// Returns `true` while there is more. The gaps of deleted keys would otherwise add up over the
+    /// whole journal.
+    pub fn compact_while_filling(&mut self, now: Now) -> bool {
+        self.release_if_filling();
+        self.defragment(now, FILLING_BUDGET)
+    }
+
     /// Does one step of compaction, visiting about `budget` entries. Returns `true` while there is more.
     pub(in crate::store) fn defragment(&mut self, now: Now, budget: usize) -> bool {
         let used = self.memory_used();
@@ -58,7 +69,8 @@ impl Store {
         let is_due = now.mono >= state.next_check
             || (used + waiting).abs_diff(state.used_at_check) >= CHECK_BYTES
             || evicted >= CHECK_EVICTIONS
-            || waiting > 0;
+            || waiting > 0
+            || self.memory.is_filling();
         if !is_due && !state.is_compacting {
             return false;
         }

@@ -143,7 +143,9 @@ impl Store {
         let parts = self.dbs.iter().flat_map(Database::parts);
         state.shrinkage.update(parts.map(|db| db.large_values.copyable_bytes()).sum());
 
-        if !self.stats.is_heap_fragmented.load(Ordering::Relaxed) {
+        // Nobody measures the heap as fast as a journal is replayed, so all shrinking counts then.
+        let is_filling = self.memory.is_filling();
+        if !is_filling && !self.stats.is_heap_fragmented.load(Ordering::Relaxed) {
             state.shrinkage.debt = state.shrinkage.debt.min(MIN_SLICE_BYTES);
             return;
         }
@@ -155,7 +157,10 @@ impl Store {
             state.shrinkage.debt -= MIN_SLICE_BYTES;
             state.pass.get_or_insert_default();
             state.slice_bytes = Some(MIN_SLICE_BYTES);
-        } else if (state.pass.is_some() || state.passes_left > 0) && now.mono >= state.next_slice {
+        } else if !is_filling
+            && (state.pass.is_some() || state.passes_left > 0)
+            && now.mono >= state.next_slice
+        {
             state.passes_left -= u8::from(state.pass.is_none());
             state.pass.get_or_insert_default();
             state.slice_bytes = Some(MIN_SLICE_BYTES.max(heap_bytes / 4));
@@ -171,7 +176,8 @@ impl Store {
 
         has_steps
             || (self.defrag.heap.shrinkage.debt >= MIN_SLICE_BYTES
-                && self.stats.is_heap_fragmented.load(Ordering::Relaxed))
+                && (self.memory.is_filling()
+                    || self.stats.is_heap_fragmented.load(Ordering::Relaxed)))
     }
 
     /// Does one step of the current slice. Returns `true` while there are more.

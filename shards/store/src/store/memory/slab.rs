@@ -117,6 +117,8 @@ pub(in crate::store) struct Slab {
     is_freeing: bool,
     /// Whether a compaction pass has ended since the last empty segment was unmapped.
     has_drained: bool,
+    /// The unused bytes at the last search for sparse segments, or the fewest since then.
+    searched_waste: usize,
     memory: Rc<Memory>,
 }
 
@@ -142,6 +144,7 @@ impl Slab {
             allocated: 0,
             is_freeing: false,
             has_drained: false,
+            searched_waste: 0,
             memory,
         }
     }

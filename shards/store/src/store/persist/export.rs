@@ -23,6 +23,28 @@ use crate::store::{
 /// Minimum size of a collection that a snapshot writes in several steps.
 const LARGE_BYTES: usize = if cfg!(test) { 2 << 10 } else { 64 << 10 };
 
+/// How a scan of the keys writes the strings that are too long to be copied in one step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LongStrings {
+    /// The chunk references the value.
+    Lent,
+    /// The value is copied in several steps.
+    InParts,
+}
+
+impl LongStrings {
+    /// The bytes that writing `value` copies, and whether that takes several steps.
+    fn weigh(self, value: Option<&HeldValue>) -> (usize, bool) {
+        match value {
+            None => (0, false),
+            Some(HeldValue::Blob(blob)) if blob.len() < LEND_FROM_BYTES => (blob.len(), false),
+            Some(HeldValue::Blob(blob)) if self == Self::InParts => (blob.len(), true),
+            Some(HeldValue::Blob(_)) => (0, false),
+            Some(HeldValue::Object(object)) => (object.bytes(), is_large(object)),
+        }
+    }
+}
+
 /// A borrowed key with its value and metadata.
 #[derive(Clone, Copy, Debug)]
 pub struct StoredEntry<'a> {
@@ -116,38 +138,36 @@ impl Store {
     }
 
     /// Visits each key in the scan cursor range `from..to` with its cursor, the bytes that encoding
-    /// it would copy, and whether it is a large collection.
+    /// it would copy, and whether it is written in several steps.
     pub(crate) fn weigh(
         &self,
         from: ScanCursor,
         to: ScanCursor,
+        strings: LongStrings,
         visit: &mut dyn FnMut(ScanCursor, usize, bool),
     ) {
         for db in self.dbs.iter().filter(|db| db.len() > 0) {
             walk_between(db, from, to, &mut |db, seen| {
                 let elsewhere = seen.entry.value().err().map(|number| db.large_values.get(number));
-                let (bytes, is_large) = match elsewhere {
-                    None => (0, false),
-                    Some(HeldValue::Blob(blob)) if blob.len() >= LEND_FROM_BYTES => (0, false),
-                    Some(HeldValue::Blob(blob)) => (blob.len(), false),
-                    Some(HeldValue::Object(object)) => (object.bytes(), is_large(object)),
-                };
+                let (bytes, is_large) = strings.weigh(elsewhere);
                 visit(ScanCursor(seen.at.short()), seen.entry.size() + bytes, is_large);
             });
         }
     }
 
-    /// Visits the large collections in the cursor range `from..to`.
-    pub(crate) fn large_collections(
+    /// Visits the keys in the cursor range `from..to` that are written in several steps.
+    pub(crate) fn large_values(
         &self,
         from: ScanCursor,
         to: ScanCursor,
+        strings: LongStrings,
         visit: &mut dyn FnMut(StoredEntry<'_>),
     ) {
         for (db, number) in self.dbs.iter().zip(0..).filter(|(db, _)| db.len() > 0) {
             walk_between(db, from, to, &mut |db, seen| {
-                let object = seen.entry.value().err().and_then(|it| db.large_values.object(it));
-                if object.is_some_and(is_large) {
+                let elsewhere = seen.entry.value().err().map(|number| db.large_values.get(number));
+                let (_, is_large) = strings.weigh(elsewhere);
+                if is_large {
                     visit(self.stored(db, DbId(number), &seen));
                 }
             });

@@ -16,6 +16,12 @@ const SPARSE_BYTES: usize = SEGMENT_BYTES / 8 * 7;
 /// Maximum segments in one compaction pass, which bounds the time to start the pass.
 const MAX_SEGMENTS_PER_PASS: usize = 4_096;
 
+/// The live bytes divided by this may be unused without a compaction.
+const WASTE_DIVISOR: usize = 6;
+/// The same while the store is being filled at startup. It is stricter, because the keys may have filled
+/// the node's memory at a time when they were compact.
+const FILLING_WASTE_DIVISOR: usize = 32;
+
 impl Page {
     fn has_room(&self) -> bool {
         self.free != 0 || usize::from(self.fresh) + self.class.bytes() / GRANULE <= PAGE_PLACES
@@ -33,10 +39,8 @@ impl Slab {
     /// whether any segment was marked.
     pub(in crate::store) fn begin_draining(&mut self) -> bool {
         let waste = (self.mapped - self.waiting()).saturating_sub(self.allocated);
-        let min_waste = self.unavoidable_waste();
-        if waste < min_waste + self.allocated / 6 {
-            return false;
-        }
+        let Some(min_waste) = self.min_sparse_waste(waste) else { return false };
+
         let mut sparse: Vec<(usize, usize)> = (1..self.segments.len())
             .filter(|segment| self.bases[*segment].is_some())
             .map(|segment| (self.live_bytes(segment), segment))
@@ -47,6 +51,7 @@ impl Slab {
             return false;
         }
 
+        self.searched_waste = 0;
         sparse.sort_unstable();
         let mut copy_budget = self.copy_budget(waste);
         for (bytes, segment) in sparse.iter().copied().take(MAX_SEGMENTS_PER_PASS) {
@@ -57,6 +62,25 @@ impl Slab {
             self.partial_pages(segment).for_each(|page| self.unlink(page));
         }
         true
+    }
+
+    /// The unused bytes that the sparse segments must have for a pass to begin. `None` if the slab's
+    /// `waste` is not worth a search for them.
+    fn min_sparse_waste(&mut self, waste: usize) -> Option<usize> {
+        let unavoidable = self.unavoidable_waste();
+        if !self.memory.is_filling() {
+            return (waste >= unavoidable + self.allocated / WASTE_DIVISOR).then_some(unavoidable);
+        }
+
+        // Loading asks after every few records, and a search visits all pages.
+        let tolerated = self.allocated / FILLING_WASTE_DIVISOR;
+        self.searched_waste = self.searched_waste.min(waste);
+        if waste < (unavoidable + tolerated).max(self.searched_waste + tolerated / 4) {
+            return None;
+        }
+
+        self.searched_waste = waste;
+        Some(unavoidable + tolerated)
     }
 
     /// The bytes that one compaction pass may copy: about as many as fit into the gaps of the segments
