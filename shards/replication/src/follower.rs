@@ -74,7 +74,7 @@ impl Follower {
 
     fn receive_batches(&mut self, cx: &mut Context, previous: LogPosition, block: &Block) {
         let Some(block) = cx.log.continuation(previous, block) else { return };
-        if let Some(resync) = &self.resync {
+        if let Some(resync) = &mut self.resync {
             self.resync_received.bytes += block.memory();
             cx.actions.push(Action::Load(resync.changes(&block)));
             cx.log.append(block);

@@ -3,6 +3,8 @@
 //! The primary interleaves chunks of its keys with the live stream of changes, in the order in
 //! which they were produced. A change to a key that has not been sent yet is dropped, because the
 //! key's chunk will include it. So no changes are buffered.
+//!
+//! Nor are chunks: a large key arrives in parts, which include its changes, and each is applied at once.
 
 use std::collections::BTreeMap;
 
@@ -17,9 +19,27 @@ use super::message::ResyncChunk;
 #[derive(Debug, Default)]
 struct ShardProgress {
     loaded: Option<(ScanCursor, ScanCursor)>,
-    /// The parts received so far of a chunk that arrives in several messages. They are applied
-    /// together, because a SWAPDB between two parts would otherwise split a key across databases.
-    unfinished: Vec<u8>,
+    /// The keys in the parts so far of a chunk that arrives in several messages.
+    partial_keys: Vec<PartialKey>,
+}
+
+#[derive(Debug)]
+struct PartialKey {
+    db: DbId,
+    slot: SlotId,
+    name: Box<[u8]>,
+}
+
+impl ShardProgress {
+    fn add_partial_keys(&mut self, mut records: &[u8]) {
+        while let Ok(Some(record)) = Record::next(&mut records) {
+            if let Some((db, slot, name)) = record.key()
+                && !self.partial_keys.iter().any(|key| key.db == db && *key.name == *name)
+            {
+                self.partial_keys.push(PartialKey { db, slot, name: name.into() });
+            }
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -45,25 +65,47 @@ impl IncomingResync {
         records
     }
 
-    /// Accepts a chunk of the full resync, and returns the journal records that can be loaded now.
+    /// Accepts a chunk of the full resync or a part of one, and returns its journal records.
     pub(super) fn chunk(&mut self, chunk: ResyncChunk) -> Vec<u8> {
         self.loaded_width = self.loaded_width.saturating_add(chunk.width());
+
         let shard = self.shards.entry(chunk.shard).or_default();
-        if shard.unfinished.is_empty() {
-            shard.unfinished = chunk.records;
-        } else {
-            shard.unfinished.extend_from_slice(&chunk.records);
+        match chunk.range {
+            None => shard.add_partial_keys(&chunk.records),
+            Some((from, to)) => {
+                shard.loaded = Some((shard.loaded.map_or(from, |(first, _)| first), to));
+                shard.partial_keys.clear();
+            }
         }
-        let Some((from, to)) = chunk.range else { return Vec::new() };
-        shard.loaded = Some((shard.loaded.map_or(from, |(first, _)| first), to));
-        std::mem::take(&mut shard.unfinished)
+        chunk.records
+    }
+
+    /// Appends the records that must precede the replicated `batch`: they remove the partial keys that
+    /// a SWAPDB in it would move to another database, where the primary does not expect them. The
+    /// primary sends those keys again from their start.
+    pub(super) fn prepare_for(&mut self, mut batch: &[u8], out: &mut Vec<u8>) {
+        if self.shards.values().all(|shard| shard.partial_keys.is_empty()) {
+            return;
+        }
+
+        while let Ok(Some(record)) = Record::next(&mut batch) {
+            let Record::Swapped { slots, .. } = record else { continue };
+
+            for shard in self.shards.values_mut() {
+                for key in shard.partial_keys.extract_if(.., |key| slots.contains(&key.slot)) {
+                    Record::Removed { db: key.db, slot: key.slot, key: &key.name }.encode(out);
+                }
+            }
+        }
     }
 
     /// Filters replicated batches during a full resync. Returns the records for keys that are
     /// already loaded, and those for whole databases.
-    pub(super) fn changes(&self, block: &Block) -> Vec<u8> {
+    pub(super) fn changes(&mut self, block: &Block) -> Vec<u8> {
         let mut kept = Vec::new();
         for mut records in block.batches() {
+            self.prepare_for(records, &mut kept);
+
             while !records.is_empty() {
                 let before = records;
                 // An unreadable record is kept, so that loading it reports the error.
@@ -94,5 +136,45 @@ impl IncomingResync {
 
     pub(super) fn percent(&self) -> u8 {
         (self.loaded_width.min(ScanCursor::END.0) * 100 / ScanCursor::END.0) as u8
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base::slot::slot_of;
+
+    use super::*;
+
+    fn encoded(record: &Record<'_>) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        record.encode(&mut bytes);
+        bytes
+    }
+
+    #[test]
+    fn a_part_is_applied_at_once_and_removed_before_a_swap() {
+        let db = DbId(0);
+        let slot = slot_of(b"key");
+        let records =
+            encoded(&Record::Written { db, slot, key: b"key", offset: 0, bytes: b"part" });
+        let part = ResyncChunk { resync: 1, shard: 0, range: None, records: records.clone() };
+        let removal_before_swap = |resync: &mut IncomingResync, last: SlotId| {
+            let swap = Record::Swapped { db, with: DbId(1), slots: SlotId::FIRST..=last };
+            let mut out = Vec::new();
+            resync.prepare_for(&encoded(&swap), &mut out);
+            out
+        };
+
+        let mut resync = IncomingResync::new(7);
+        assert_eq!(resync.chunk(part.clone()), records);
+        assert!(!resync.is_loaded(b"key"), "its changes arrive with its parts");
+
+        let removal = encoded(&Record::Removed { db, slot, key: b"key" });
+        assert_eq!(removal_before_swap(&mut resync, SlotId::FIRST), b"", "another shard's swap");
+        assert_eq!(removal_before_swap(&mut resync, SlotId::LAST), removal);
+
+        resync.chunk(part.clone());
+        resync.chunk(ResyncChunk { range: Some((ScanCursor(0), ScanCursor::END)), ..part });
+        assert_eq!(removal_before_swap(&mut resync, SlotId::LAST), b"", "the key is complete");
     }
 }

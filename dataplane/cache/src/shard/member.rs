@@ -352,7 +352,7 @@ impl ShardMember {
             rest.reverse();
             Some(OutgoingWalk {
                 id,
-                walk: Walk::new(rest.pop()?).with_catalog(),
+                walk: Walk::new(rest.pop()?).with_catalog().with_strings_in_parts(),
                 chunk: Chunk::default(),
                 rest,
                 is_held: false,
@@ -446,7 +446,7 @@ impl ShardMember {
         if walk.walk.is_done()
             && let Some(slots) = walk.rest.pop()
         {
-            walk.walk = Walk::new(slots);
+            walk.walk = Walk::new(slots).with_strings_in_parts();
         }
         self.walk.take_if(|walk| walk.walk.is_done());
         self.send_chunk(StreamBuffer { chunk: Some((end, chunk)), ..StreamBuffer::default() });

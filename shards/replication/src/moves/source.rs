@@ -42,7 +42,7 @@ const HOLD_TIMEOUT: Nanos = millis(2_000);
 enum Phase {
     /// The source waits until the target has emptied the slots.
     Starting,
-    /// The source scans the keys and sends them. A large key is queued only when it is complete.
+    /// The source scans the keys and sends them.
     Copying,
     /// The source has sent all migrating keys, and waits for the target to store them.
     CatchingUp,
@@ -60,6 +60,14 @@ enum Phase {
     /// The migration has been given up before its completion was proposed to Raft, so the source
     /// serves the slots again.
     Aborted,
+}
+
+/// Where queued records come from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Origin {
+    Scan,
+    /// A client's write, which the target needs only if it already has the whole key.
+    Change,
 }
 
 #[derive(Debug)]
@@ -172,30 +180,31 @@ impl Source {
     /// are sent later with their changes included.
     pub(super) fn observe(&mut self, block: &Block) {
         if !matches!(self.phase, Phase::Starting | Phase::Aborted) {
-            block.batches().for_each(|records| self.queue(records));
+            block.batches().for_each(|records| self.queue(records, Origin::Change));
         }
     }
 
     pub(super) fn add_chunk(&mut self, chunk: ResyncChunk, now: Nanos) {
         if self.phase == Phase::Copying {
             let records = self.walked.chunk(chunk);
-            self.queue(&records);
+            self.queue(&records, Origin::Scan);
 
             self.stream.copy_end = self.stream.sent_bytes + self.stream.queued_bytes;
-            self.progress_at = now; // the target gets nothing while a large key is scanned
+            self.progress_at = now; // the scan may find nothing for the target
         }
     }
 
     /// Queues journal records for the slot move's target. Records without a key, such as those of
     /// ACL users and functions, are not sent.
-    fn queue(&mut self, mut rest: &[u8]) {
+    fn queue(&mut self, mut rest: &[u8], origin: Origin) {
         while !rest.is_empty() && self.phase != Phase::Aborted {
             let before = rest;
             let Ok(Some(record)) = Record::next(&mut rest) else {
                 return self.abort(CancelReason::Interrupted);
             };
             let moves = record.key().is_some_and(|(_, slot, key)| {
-                self.moving.transfer.stripes.contains(slot) && self.walked.is_loaded(key)
+                self.moving.transfer.stripes.contains(slot)
+                    && (origin == Origin::Scan || self.walked.is_loaded(key))
             });
             if changes_database(&record) {
                 self.abort(CancelReason::Flush);

@@ -128,6 +128,10 @@ impl IncomingStream {
         writer: &mut BatchWriter<'_>,
     ) -> Result<(), StreamError> {
         for (offset, records) in (block.first..).zip(block.batches()) {
+            if let Some(resync) = &mut self.resync {
+                resync.prepare_for(records, &mut self.open);
+            }
+
             // A change of a key whose chunk is still to come is part of that chunk.
             let is_loaded = |record: &Record<'_>| match (&self.resync, record.key()) {
                 (Some(resync), Some((_, _, key))) => resync.is_loaded(key),
