@@ -31,6 +31,7 @@ pub mod http_server;
 pub mod kubernetes;
 pub mod light_worker;
 pub mod machines;
+pub mod memory_group;
 pub mod node;
 pub mod pebble;
 pub mod peer;

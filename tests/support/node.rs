@@ -26,6 +26,8 @@ pub struct Options {
     pub args: Vec<String>,
     /// Shell `ulimit` options, such as `-n 64`; several are separated by `;`.
     pub ulimit: Option<String>,
+    /// Directory of the cgroup in which the node starts.
+    pub cgroup: Option<PathBuf>,
     /// CPU list for `taskset`. If set, the node chooses its own shard count.
     pub cores: Option<String>,
     /// Installs a seccomp filter that fails the io_uring system calls with EPERM.
@@ -400,6 +402,12 @@ fn spawn(options: &Options, dir: &Path) -> io::Result<Child> {
             shell
         }
     };
+    if let Some(group) = &options.cgroup {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", "echo 0 > \"$0/cgroup.procs\" && exec \"$@\""]).arg(group);
+        shell.arg(command.get_program()).args(command.get_args());
+        command = shell;
+    }
     if options.program.is_some() {
         command.process_group(0);
     }

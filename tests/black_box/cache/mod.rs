@@ -22,6 +22,7 @@ mod planned_changes;
 mod rebalance;
 mod redis_restore;
 mod redis_server;
+mod reloading;
 pub(crate) mod replication;
 pub(crate) mod sharding;
 mod shards;

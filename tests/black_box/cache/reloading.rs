@@ -1,0 +1,129 @@
+//! What a node has stored, it loads under the same limit, in a cgroup where an overrun kills it.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rustix::process::Signal;
+use support::memory_group::MemoryGroup;
+use support::resp::request;
+use support::{Client, Node, Options, Value, eventually};
+
+const SOON: Duration = Duration::from_secs(120);
+const LIMIT_MEBIBYTES: u64 = 128;
+/// The size of a key that fits into the limit once, but not twice.
+const HUGE_MEGABYTES: usize = 66;
+
+/// A node with a journal in a container.
+struct Container {
+    node: Node,
+    options: Options,
+    group: MemoryGroup,
+    _data: DataDirectory,
+}
+
+/// A directory beside the binary, since the temporary directory may be a tmpfs, which counts as memory.
+struct DataDirectory(PathBuf);
+
+impl Drop for DataDirectory {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_dir_all(&self.0);
+    }
+}
+
+impl Container {
+    fn start(name: &str, shards: &str) -> Self {
+        let name = format!("{name}-{}", std::process::id());
+        let data = DataDirectory(Path::new(env!("CARGO_TARGET_TMPDIR")).join(name));
+        let group = MemoryGroup::new(LIMIT_MEBIBYTES);
+
+        let options = Options::default().arg("--data-dir").arg(data.0.display().to_string());
+        let options = options.arg("--shards").arg(shards).arg("--key-shards").arg(shards);
+        let options = group.confine(options);
+
+        let container =
+            Self { node: Node::start_with(options.clone()), options, group, _data: data };
+        container.wait_for_keys();
+        container
+    }
+
+    fn wait_for_keys(&self) {
+        eventually("the keys are loaded", SOON, || !self.node.client().call("DBSIZE").is_error());
+    }
+
+    fn restart(&mut self) -> Client {
+        self.node.signal(Signal::TERM);
+        assert!(self.node.wait(SOON).success());
+
+        self.node = Node::start_with(self.options.clone());
+        self.wait_for_keys();
+        assert_eq!(self.group.kills(), 0);
+        self.node.client()
+    }
+}
+
+/// Sends the requests in small pipelines, and repeats those for which there is no room yet.
+fn write_all(client: &mut Client, requests: impl Iterator<Item = Vec<u8>>) {
+    let mut requests = requests.peekable();
+
+    while requests.peek().is_some() {
+        let mut pending: Vec<_> = requests.by_ref().take(16).collect();
+
+        eventually("the writes are accepted", SOON, || {
+            client.send(&pending.concat());
+            pending.retain(|_| client.reply().is_error());
+            pending.is_empty()
+        });
+    }
+}
+
+#[test]
+#[ignore = "ci: needs root"]
+fn a_huge_key_loads_under_the_limit_that_held_it() {
+    let mut container = Container::start("huge-key", "1");
+    let mut client = container.node.client();
+    let part = "x".repeat(50_000);
+    let parts = HUGE_MEGABYTES * 20;
+
+    write_all(&mut client, (0..parts).map(|_| request(&["RPUSH", "list", &part])));
+    assert_eq!(client.call("SAVE"), Value::ok());
+    let mut client = container.restart();
+    assert_eq!(client.call("LLEN list").int(), parts as i64);
+
+    // The journal gets the string in one batch, and then the snapshot in one record.
+    assert_eq!(client.call("DEL list"), Value::Int(1));
+    assert_eq!(client.call("SAVE"), Value::ok());
+    let mut client = container.restart();
+    assert_eq!(client.call("CONFIG SET maxmemory-clients 0"), Value::ok());
+    assert_eq!(client.command(&["SET", "string", &part.repeat(parts)]), Value::ok());
+
+    for _ in ["journal", "snapshot"] {
+        let mut client = container.restart();
+        assert_eq!(client.call("STRLEN string").int(), (parts * part.len()) as i64);
+        assert_eq!(client.call("GETRANGE string -2 -1").text(), "xx");
+        assert_eq!(client.call("SAVE"), Value::ok());
+    }
+}
+
+#[test]
+#[ignore = "ci: needs root"]
+fn a_journal_full_of_deletions_loads_under_the_limit_that_held_it() {
+    const SMALL_KEYS: usize = 20_000;
+    const LARGE_KEYS: usize = 600;
+    let mut container = Container::start("deletions", "4");
+    let mut client = container.node.client();
+
+    // The survivors keep each page of the small values in use.
+    let small = "s".repeat(3_500);
+    let is_deleted = |n: &usize| !n.is_multiple_of(10);
+    write_all(&mut client, (0..SMALL_KEYS).map(|n| request(&["SET", &format!("s{n}"), &small])));
+    let deleted = (0..SMALL_KEYS).filter(is_deleted);
+    write_all(&mut client, deleted.map(|n| request(&["DEL", &format!("s{n}")])));
+    eventually("the node has compacted", SOON, || container.node.anonymous_bytes() < 50 << 20);
+
+    let large = "l".repeat(100_000);
+    write_all(&mut client, (0..LARGE_KEYS).map(|n| request(&["SET", &format!("l{n}"), &large])));
+
+    let mut client = container.restart();
+    assert_eq!(client.call("DBSIZE").int(), (SMALL_KEYS / 10 + LARGE_KEYS) as i64);
+    assert!(client.call("GET s10").text() == small);
+}
