@@ -182,7 +182,7 @@ const SHARDS: &[&str] = &[
 
 const DRIVER: &[&str] = &[
     "thread_scheduling",
-    "conn driver net telemetry tls worker_thread",
+    "conn driver net telemetry tls trim worker_thread",
     "listener offload peer quic",
     "clients registry",
 ];

@@ -19,7 +19,7 @@ pub fn trim_heap() {
 /// turns off the fast bins, whose chunks glibc merges all at once, for up to 100 ms after a flush.
 /// Call this before other threads start.
 pub fn limit_free_memory() {
-    const LARGE: i32 = crate::MMAP_THRESHOLD_BYTES as i32;
+    const LARGE: i32 = crate::driver::MMAP_THRESHOLD_BYTES as i32;
     // SAFETY: no other thread uses the allocator yet.
     #[cfg(target_env = "gnu")]
     unsafe {
