@@ -94,7 +94,7 @@ fn a_huge_key_loads_under_the_limit_that_held_it() {
     assert_eq!(client.call("SAVE"), Value::ok());
     let mut client = container.restart();
     assert_eq!(client.call("CONFIG SET maxmemory-clients 0"), Value::ok());
-    assert_eq!(client.command(&["SET", "string", &part.repeat(parts)]), Value::ok());
+    write_all(&mut client, std::iter::once(request(&["SET", "string", &part.repeat(parts)])));
 
     for _ in ["journal", "snapshot"] {
         let mut client = container.restart();

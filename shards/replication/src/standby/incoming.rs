@@ -1,5 +1,7 @@
 //! The stream of one session at the standby: it turns the source's messages into the standby's batches.
 
+use std::collections::BTreeMap;
+
 use store::ScanCursor;
 use store::journal::{Record, RecordError, split_records};
 
@@ -45,14 +47,25 @@ pub(super) struct IncomingStream {
     /// The position of the last batch received.
     position: Option<LogPosition>,
     resync: Option<IncomingResync>,
+    /// The parts so far of each shard's chunk. They are applied together, because a standby serves
+    /// reads during a resync, and may keep an incomplete copy.
+    chunk_parts: BTreeMap<u16, Vec<u8>>,
     /// The records of the unfinished batch.
     open: Vec<u8>,
 }
 
 impl IncomingStream {
     pub(super) fn new(session: u64, position: Option<LogPosition>, may_resync: bool) -> Self {
-        let (input, open) = (Vec::new(), Vec::new());
-        Self { session, received: 0, may_resync, input, position, resync: None, open }
+        Self {
+            session,
+            received: 0,
+            may_resync,
+            input: Vec::new(),
+            position,
+            resync: None,
+            chunk_parts: BTreeMap::new(),
+            open: Vec::new(),
+        }
     }
 
     pub(super) fn resync_percent(&self) -> Option<u8> {
@@ -128,10 +141,6 @@ impl IncomingStream {
         writer: &mut BatchWriter<'_>,
     ) -> Result<(), StreamError> {
         for (offset, records) in (block.first..).zip(block.batches()) {
-            if let Some(resync) = &mut self.resync {
-                resync.prepare_for(records, &mut self.open);
-            }
-
             // A change of a key whose chunk is still to come is part of that chunk.
             let is_loaded = |record: &Record<'_>| match (&self.resync, record.key()) {
                 (Some(resync), Some((_, _, key))) => resync.is_loaded(key),
@@ -150,7 +159,15 @@ impl IncomingStream {
         writer: &mut BatchWriter<'_>,
     ) -> Result<(), StreamError> {
         let has_catalog = chunk.range.is_some_and(|(from, _)| from == ScanCursor(0));
-        let records = self.resync.as_mut().ok_or(StreamError::Message)?.chunk(chunk);
+        let is_last_part = chunk.range.is_some();
+        let parts = self.chunk_parts.entry(chunk.shard).or_default();
+
+        parts.extend(self.resync.as_mut().ok_or(StreamError::Message)?.chunk(chunk));
+        if !is_last_part {
+            return Ok(());
+        }
+
+        let records = std::mem::take(parts);
         let is_definition = |record: &Record<'_>| matches!(record, Record::Defined { .. });
         if has_catalog {
             Record::CatalogCleared.encode(&mut self.open);
