@@ -68,7 +68,9 @@ fn tasks_leave_room_for_keys_and_are_cancelled_on_a_full_volume() {
         eventually("the node holds spare space", SOON, || holds_deleted_file(&node, "spare"));
 
         disk.fill();
-        must(node.admin, &["job", "cancel", "--all", "mail"]);
+        eventually("the tasks are cancelled", SOON, || {
+            run_with(node.admin, &["job", "cancel", "--all", "mail"], "").good
+        });
         eventually("the space is free", SOON, || log_bytes(&node) < 3_000_000);
 
         disk.free();

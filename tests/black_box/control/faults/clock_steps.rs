@@ -27,6 +27,13 @@ const SYMPTOMS: [&str; 8] = [
 ];
 
 impl Cluster {
+    /// Sets the offset of node `n`'s clock. The node must never read an empty file.
+    pub(super) fn set_clock(&self, n: usize, offset: &str) {
+        let next = self.clock(n).with_extension("next");
+        fs::write(&next, offset).expect("write");
+        fs::rename(&next, self.clock(n)).expect("rename");
+    }
+
     /// Takes each step on the leader, and the largest ones on the scheduler of jobs, too.
     pub(super) fn step_clocks(&self, history: &History) {
         for seconds in STEPS {
@@ -45,7 +52,7 @@ impl Cluster {
         });
         let witness = usize::from(wrong == 0);
 
-        fs::write(self.clock(wrong), format!("{seconds:+}\n")).expect("write");
+        self.set_clock(wrong, &format!("{seconds:+}\n"));
         eventually(&format!("only the clock that is {seconds} s off is named"), SOON, || {
             let problems = self.symptoms(witness).unwrap_or_default();
             let skewed = problems.iter().filter(|problem| problem["kind"] == "clock_skew");
@@ -54,7 +61,7 @@ impl Cluster {
         history.more_writes(5);
         self.await_next_run();
 
-        fs::write(self.clock(wrong), "+0\n").expect("write");
+        self.set_clock(wrong, "+0\n");
         eventually(&format!("a step of {seconds} s leaves no problem"), SOON, || {
             [wrong, witness].into_iter().all(|n| self.symptoms(n).is_some_and(|it| it.is_empty()))
         });

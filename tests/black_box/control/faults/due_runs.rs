@@ -65,13 +65,13 @@ impl Cluster {
     pub(super) fn set_clock_of_scheduler(&self) {
         for step in ["-3600\n", "+3600\n"] {
             let skewed = self.scheduler();
-            fs::write(self.clock(skewed), step).expect("write");
+            self.set_clock(skewed, step);
             eventually("another node schedules", SOON, || self.scheduler() != skewed);
             let handed_over = Timestamp::now();
             eventually("runs continue", SOON, || self.runs().keys().any(|due| *due > handed_over));
             let runs = self.runs();
             assert!(runs.keys().all(|due| *due < Timestamp::now() + HOUR / 60), "{runs:?}");
-            fs::write(self.clock(skewed), "+0\n").expect("write");
+            self.set_clock(skewed, "+0\n");
         }
     }
 

@@ -287,7 +287,7 @@ impl Cluster {
     fn set_clocks(&self, history: &History) {
         let (leader, other) = (self.leader(), self.follower());
         for (n, step) in [(leader, "-2400\n"), (other, "+2400\n")] {
-            std::fs::write(self.clock(n), step).expect("write");
+            self.set_clock(n, step);
         }
         let offset = |n: usize| self.described(n)?["clockOffsetMs"].as_i64();
         // Offsets are relative to the current leader, and `other` may have won an election.
@@ -297,7 +297,7 @@ impl Cluster {
         });
         history.more_writes(5);
         for n in [leader, other] {
-            std::fs::write(self.clock(n), "+0\n").expect("write");
+            self.set_clock(n, "+0\n");
         }
         eventually("the clocks agree", SOON, || offset(other).is_none());
     }

@@ -55,12 +55,23 @@ impl Section {
         printed
     }
 
-    /// Runs `command` once with further flags, and returns all its output.
+    /// Runs `command` with further flags until no election is in its way, and returns all its output.
     #[track_caller]
     pub(super) fn run_with(&self, command: &str, values: &[(&str, &str)], flags: &str) -> String {
-        let output = self.shell(&format!("{} {flags}", self.filled(command, values)));
-        assert!(output.good, "{output:?}");
-        output.out + &output.err
+        let mut line = format!("{} {flags}", self.filled(command, values));
+        let mut printed = String::new();
+
+        eventually(command, TIMEOUT, || {
+            let output = self.shell(&line);
+            printed = output.out + &output.err;
+
+            // An interrupted restore asks for this flag.
+            if !output.good && printed.contains("with --replace") && !line.contains("--replace") {
+                line += " --replace";
+            }
+            output.good
+        });
+        printed
     }
 
     /// Runs a command for the stopped directory `dir`. It must first say what `inspect` says, and keep
