@@ -183,8 +183,6 @@ impl JobRequest {
     /// The minimum feature level at which nodes support this request and its log records.
     pub fn feature_level(&self) -> u32 {
         match self {
-            // An older node that takes over would keep the due times that it has precomputed.
-            Self::Release(_) => 8,
             Self::Forget(_) | Self::Dismiss(_) | Self::DismissAll(_) => 6,
             Self::Enqueue { tasks, .. }
                 if tasks.iter().any(|task| task.priority.is_some() || !task.headers.is_empty()) =>

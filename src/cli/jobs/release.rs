@@ -7,6 +7,8 @@ use crate::cli::client::Server;
 use crate::cli::namespace::Namespace;
 use crate::stdout::print_text;
 
+const MAX_LISTED_RUNS: usize = 10;
+
 /// Releases the schedule of one job, or all schedules.
 pub(super) fn run(
     job: Option<&str>,
@@ -36,7 +38,11 @@ pub(super) fn run(
 fn describe(ReleasedSchedule { job, from, until, runs }: &ReleasedSchedule) -> String {
     let mut line = format!("{job} is released; its runs due from {from} to {until} may repeat");
 
-    if !runs.is_empty() {
+    if let [first, .., last] = runs.as_slice()
+        && runs.len() > MAX_LISTED_RUNS
+    {
+        line += &format!(" (in the history: {} runs, from {first} to {last})", runs.len());
+    } else if !runs.is_empty() {
         let numbers: Vec<_> = runs.iter().map(u64::to_string).collect();
         line += &format!(" (in the history: {})", numbers.join(", "));
     }

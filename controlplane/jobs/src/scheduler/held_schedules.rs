@@ -99,7 +99,11 @@ impl Scheduler {
         let active = jobs.filter(|job| !self.is_stopped(job)).take(MAX_EXAMINED);
         let described = active.filter_map(|job| {
             let until = *self.held_period(job, self.clock)?.end();
-            Some((job.to_string(), format!("no run is due until {until:.0}")))
+            let now = self.clock.strftime("%F %H:%M UTC");
+            Some((
+                job.to_string(),
+                format!("no run is due until {until:.0}; the clock shows {now}"),
+            ))
         });
         described.collect()
     }

@@ -338,7 +338,15 @@ impl Admission {
         for (index, task) in tasks.iter().enumerate() {
             let invalid = |reason| TaskError::Invalid(index, reason);
             task.check_body(spec.queue.body_limit()).map_err(invalid)?;
-            let delay = task.check(now).map_err(invalid)?;
+            let mut delay = task.check(now).map_err(invalid)?;
+            let mut created = millis(now);
+
+            // An `at` may only seem past, under a clock that is ahead. Without a delay, the task would
+            // start at the correction, which may be before that time.
+            if task.at.is_some() && delay == 0 {
+                delay = 1;
+                created = created.saturating_sub(1);
+            }
 
             let id = task.id.as_deref().unwrap_or_default().as_bytes();
             let new = RunId(next.0 + rows.len() as u64);
@@ -350,7 +358,7 @@ impl Admission {
                 let parameters = &pack_pairs(&task.parameters);
                 let headers = &pack_pairs(&task.headers);
                 let fields = Fields {
-                    created: millis(now),
+                    created,
                     delay,
                     id,
                     parameters,

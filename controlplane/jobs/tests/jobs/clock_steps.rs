@@ -126,6 +126,21 @@ fn only_the_delay_of_a_user_outlasts_a_clock_that_was_ahead() {
 }
 
 #[test]
+fn a_time_that_only_seemed_past_does_not_start_its_task_early() {
+    let mut harness = Harness::new(&[job("a", "")]);
+    harness.scheduler.pause("a", true).expect("a job");
+    let at = harness.now + SignedDuration::from_secs(10 * DAY);
+
+    harness.step_clock(400 * DAY);
+    enqueue(&mut harness, "a", json!([{"at": at.to_string()}])).expect("room");
+    harness.step_clock(-400 * DAY);
+    harness.scheduler.pause("a", false).expect("a job");
+
+    assert_eq!(harness.after(MINUTE), "");
+    assert!(harness.scheduler.health().held_tasks.contains_key("a"));
+}
+
+#[test]
 fn a_held_schedule_is_reported_until_it_is_released() {
     let tick = job("tick", "schedule: '@every 1m'");
     let mut harness =
