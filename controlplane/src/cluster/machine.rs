@@ -91,7 +91,7 @@ pub(super) enum Response {
 pub(super) struct Replicated {
     pub(super) configuration: Arc<ConfigState>,
     /// The highest node ID allocated to a joining node so far.
-    numbers: NodeId,
+    pub(super) numbers: NodeId,
     pub(super) removed: BTreeSet<NodeId>,
     /// The nodes that hand their rate limit buckets over, ahead of their removal.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]

@@ -33,6 +33,9 @@ pub(super) struct Contents {
     pub(super) set_aside: Vec<String>,
     #[serde(skip)]
     pub(super) unreadable: Vec<Unreadable>,
+    /// Whether the keys were too large to be read, so that their number and position are unknown.
+    #[serde(skip)]
+    are_keys_skipped: bool,
 }
 
 impl Contents {
@@ -47,6 +50,7 @@ impl Contents {
         let of_keys = |message, is_damage| Unreadable { part: Part::Keys, message, is_damage };
         let mut unreadable: Vec<_> = match keys {
             Ok(keys) => keys.damage.iter().map(|line| of_keys(line.clone(), true)).collect(),
+            Err(KeysError::TooLarge) => Vec::new(),
             Err(error) => {
                 let is_damage = matches!(error, KeysError::Recover(RecoverError::Foreign { .. }));
                 vec![of_keys(error.to_string(), is_damage)]
@@ -63,6 +67,7 @@ impl Contents {
             position: last_write.map(|it| it.offset),
             set_aside: file_names(path).into_iter().filter(is_set_aside).collect(),
             unreadable,
+            are_keys_skipped: matches!(keys, Err(KeysError::TooLarge)),
         }
     }
 
@@ -75,7 +80,9 @@ impl Contents {
 
         let doubt = match cache.role {
             CacheRole::Spare => "was a spare, and has no copy of the cache's keys",
-            _ if self.position.is_none() => "has no complete copy of the cache's keys",
+            _ if self.position.is_none() && !self.are_keys_skipped => {
+                "has no complete copy of the cache's keys"
+            }
             _ if !cache.in_sync => "was not in sync, so its keys are stale",
             _ => "cannot know whether the cache went on without it",
         };
@@ -128,11 +135,17 @@ impl fmt::Display for Contents {
         row("cache", &cache.as_ref().map_or("not replicated".into(), describe_copy))?;
         match self.epoch.zip(self.position) {
             Some((epoch, position)) => row("copy", &format!("epoch {epoch}, position {position}"))?,
-            None if cache.is_some() => row("copy", "none that is complete")?,
+            None if cache.is_some() && !self.are_keys_skipped => {
+                row("copy", "none that is complete")?
+            }
             None => {}
         }
 
-        row("keys", &self.keys.map_or("unreadable".into(), |keys| keys.to_string()))?;
+        match self.keys {
+            Some(keys) => row("keys", &keys.to_string())?,
+            None if self.are_keys_skipped => row("keys", "not counted, to save memory")?,
+            None => row("keys", "unreadable")?,
+        }
         row("tasks", &self.tasks())?;
         let secrets = counted(*secrets, "Secret");
         row("documents", &format!("{documents}, with {secrets} (revision {revision})"))?;
@@ -149,7 +162,7 @@ fn last_write(path: &Path, keys: &StoredKeys, control: &Summary) -> Option<LogPo
     let since = control.cache.as_ref().map_or(0, |cache| cache.since_revision);
     let mut checkpoint = read_checkpoint(path).filter(|checkpoint| checkpoint.map_id >= since)?;
 
-    checkpoint.recover(keys.end);
+    checkpoint.recover(keys.end?);
     checkpoint.position()
 }
 

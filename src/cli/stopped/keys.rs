@@ -6,7 +6,7 @@ use std::io;
 use std::path::Path;
 
 use dataplane::storage::bulk::Bulk;
-use dataplane::storage::directory::{DirectoryError, Identity, JOURNAL, identity_of};
+use dataplane::storage::directory::{DirectoryError, Identity, JOURNAL, SNAPSHOTS, identity_of};
 use dataplane::storage::read_only::{ReadOnlyDisk, owner};
 use dataplane::storage::rebuild::{StoreSetup, rebuild};
 use dataplane::storage::recover::{OnDamage, Progress, RecoverError};
@@ -22,13 +22,16 @@ use store::journal::{HeaderError, NodeId, Position};
 use super::{StoppedError, at};
 use crate::node::startup::storage::now;
 
+/// The size of the journal and snapshots up to which [`read_if_small`] loads them.
+const MAX_SMALL_BYTES: u64 = 16 << 20;
+
 /// The keys that a data directory holds.
 #[derive(Debug)]
 pub(super) struct StoredKeys {
     /// The number of unexpired keys in all databases.
     pub(super) count: usize,
-    /// The position of the journal's last batch.
-    pub(super) end: Position,
+    /// The position of the journal's last batch; `None` if earlier writes were skipped.
+    pub(super) end: Option<Position>,
     /// One line for each damaged range that was skipped.
     pub(super) damage: Vec<String>,
 }
@@ -40,6 +43,23 @@ pub(super) enum KeysError {
     Directory(#[from] DirectoryError),
     #[error(transparent)]
     Recover(#[from] RecoverError),
+    #[error("the keys are too large to be counted")]
+    TooLarge,
+}
+
+/// Counts the keys if that needs little memory, for a command that must also work without it.
+pub(super) fn read_if_small(path: &Path) -> Result<StoredKeys, KeysError> {
+    let folders = [JOURNAL, SNAPSHOTS].map(|name| path.join(name).read_dir());
+    let files = folders.into_iter().flatten().flatten().flatten();
+
+    // Preallocated segments have no keys.
+    let used = files.filter(|file| file.path().extension().is_none_or(|it| it != "new"));
+    let bytes: u64 = used.filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum();
+
+    if bytes > MAX_SMALL_BYTES {
+        return Err(KeysError::TooLarge);
+    }
+    read(path, |_| ()).map(|(keys, ())| keys)
 }
 
 /// Loads all readable keys into memory, and calls `use_store` with them.
@@ -78,8 +98,9 @@ pub(super) fn read<T: Send>(
 
     let (recovered, mut stores) = rebuilt?;
     let (count, result) = stores.pop().ok_or(RecoverError::Stopped)?;
+    let end = recovered.damage.is_empty().then(|| recovered.end.position.previous());
     damage.extend(recovered.damage);
-    Ok((StoredKeys { count, end: recovered.end.position.previous(), damage }, result))
+    Ok((StoredKeys { count, end, damage }, result))
 }
 
 /// Reads the file `node`. `None` if it is damaged or missing.

@@ -19,7 +19,7 @@ pub(crate) fn run(path: &Path, keep: Keep) -> Result<(), StoppedError> {
     let _lock = open(path, "corelane cluster leave")?;
 
     let state = StoredState::read(path);
-    let keys = keys::read(path, |_| ()).map(|(keys, ())| keys);
+    let keys = keys::read_if_small(path);
     let contents = Contents::new(path, &state, keys.as_ref());
     print_lines(&[contents.to_string()])?;
     contents.unreadable.iter().for_each(|file| eprintln!("warning: {}", file.message));

@@ -1,13 +1,13 @@
 //! `corelane salvage`: copies the readable data of a damaged directory into a new one.
 
-use std::fs::{DirBuilder, Metadata};
+use std::fs::{self, DirBuilder, File, Metadata};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown};
 use std::path::{Path, PathBuf};
 
 use atomic_file::stored_file::{self, FileError};
 use clap::Args;
-use controlplane::stopped::{Converted, MemberRole, Part, StoredState};
+use controlplane::stopped::{Converted, MemberRole, Part, StoredState, Unreadable};
 use dataplane::storage::bulk::Bulk;
 use dataplane::storage::directory::{DirectoryError, SNAPSHOTS, identity_of};
 use dataplane::storage::disk::RealDisk;
@@ -22,8 +22,14 @@ use super::{
 use crate::node::startup::storage::now;
 
 /// The files and folders that are copied as they are.
-const COPIED: [&str; 4] = ["admin.token", ACME, "jobs", "quotas"];
+const COPIED: [&str; 4] = [ADMIN_TOKEN, ACME, "jobs", "quotas"];
 const ACME: &str = "acme";
+const ADMIN_TOKEN: &str = "admin.token";
+/// The folder in the new directory that holds the result until it is complete. No node starts in a
+/// directory that has other files but no identity file.
+const STAGING: &str = "unfinished-salvage";
+/// The files that leave [`STAGING`] last, in this order: those that make a data directory.
+const PUBLISHED_LAST: [&str; 2] = [SNAPSHOTS, "node"];
 /// The files and folders that are converted, or only matter to the old directory.
 const NOT_COPIED: [&str; 12] = [
     "cluster",
@@ -72,18 +78,22 @@ pub(crate) fn run(options: &SalvageOptions) -> Result<(), StoppedError> {
     let owner = from.metadata().map_err(at(from))?;
     let names = file_names(from);
     let state = StoredState::read(from);
-    let new = open(to, "corelane salvage")?;
+    let staging = to.join(STAGING);
+    let new = open(&staging, "corelane salvage")?;
 
     let read = keys::read(from, |store| write_snapshot(&Bulk::plain(RealDisk), &new, store, now()));
     let contents = Contents::new(from, &state, read.as_ref().map(|(keys, _)| keys));
     print_lines(&[contents.to_string()])?;
     if let Ok((_, Err(error))) = read {
-        return Err(at(&to.join(SNAPSHOTS))(error));
+        return Err(at(&staging.join(SNAPSHOTS))(error));
     }
 
-    let left = copy_files(names, from, to);
-    let is_second_copy = state.may_have_other_voters();
-    let converted = state.salvage(to).map_err(at(to))?;
+    let left = copy_files(names, from, &staging);
+    let is_second_copy = state.may_have_other_voters() || contents.doubt_about_keys().is_some();
+    let mut converted = state.salvage(&staging).map_err(at(&staging))?;
+
+    publish(&staging, to).map_err(at(to))?;
+    converted.archive = converted.archive.and_then(|path| Some(to.join(path.file_name()?)));
     print_lines(&describe(&contents, &converted, options, &left))?;
 
     // Root may do this for a service that runs as another user.
@@ -100,12 +110,41 @@ pub(crate) fn run(options: &SalvageOptions) -> Result<(), StoppedError> {
         warn_about_second_copy(&contents);
     }
 
-    // Damage loses data for good. After any other failure, the command can be repeated.
-    let is_vital = |part| matches!(part, Part::Keys | Part::Cluster);
-    let mut vital = contents.unreadable.iter().filter(|file| is_vital(file.part));
-    match vital.find(|file| !file.is_damage || file.part == Part::Keys && contents.keys.is_none()) {
+    match contents.unreadable.iter().find(|file| makes_incomplete(file, &contents)) {
         Some(file) => Err(StoppedError::Incomplete(file.message.clone())),
         None => Ok(()),
+    }
+}
+
+/// Whether skipping `file` fails the command: a repeat may read it, or all keys or documents are lost.
+fn makes_incomplete(file: &Unreadable, contents: &Contents) -> bool {
+    match file.part {
+        _ if !file.is_damage => true,
+        Part::Keys => contents.keys.is_none(),
+        Part::Configuration => contents.control.documents == 0,
+        Part::Cluster | Part::OwnJobs | Part::Identity => false,
+    }
+}
+
+/// Moves the complete result from `staging` to its parent `to`.
+fn publish(staging: &Path, to: &Path) -> io::Result<()> {
+    let directory = File::open(to)?;
+    let names = file_names(staging);
+    let others = names.iter().map(String::as_str).filter(|name| !PUBLISHED_LAST.contains(name));
+
+    for name in others.chain(PUBLISHED_LAST) {
+        fs::rename(staging.join(name), to.join(name))?;
+        directory.sync_all()?;
+    }
+    fs::remove_dir(staging)
+}
+
+/// Whether a file that is copied as it is would keep the node from starting.
+fn is_damaged(name: &str, file: &Path) -> bool {
+    match name {
+        ACME => matches!(stored_file::read_bytes(file, ACME), Err(FileError::Damaged(..))),
+        ADMIN_TOKEN => fs::read(file).is_ok_and(|bytes| std::str::from_utf8(&bytes).is_err()),
+        _ => false,
     }
 }
 
@@ -116,10 +155,8 @@ fn copy_files(names: Vec<String>, from: &Path, to: &Path) -> Vec<String> {
     for name in names.into_iter().filter(|name| !NOT_COPIED.contains(&name.as_str())) {
         let file = from.join(&name);
         let is_wanted = COPIED.contains(&name.as_str()) || is_key_file(&name);
-        let is_damaged = name == ACME
-            && matches!(stored_file::read_bytes(&file, ACME), Err(FileError::Damaged(..)));
 
-        if is_damaged {
+        if is_damaged(&name, &file) {
             eprintln!("warning: {} is not copied: it is damaged", file.display());
         } else if is_wanted {
             copy(&file, &to.join(name));
@@ -196,7 +233,7 @@ fn try_copy(from: &Path, to: &Path) -> io::Result<()> {
     let kind = from.metadata()?;
     if !kind.is_dir() {
         // `copy` keeps the permissions. Remove a partial file, which would look damaged.
-        return std::fs::copy(from, to).map(drop).inspect_err(|_| drop(std::fs::remove_file(to)));
+        return fs::copy(from, to).map(drop).inspect_err(|_| drop(fs::remove_file(to)));
     }
     DirBuilder::new().mode(kind.mode()).create(to)?;
     for entry in from.read_dir()? {

@@ -9,7 +9,7 @@ use atomic_file::stored_file::FileError;
 use clap::Args;
 use controlplane::Backup;
 use controlplane::api::{Client, ServerAddress, Status, Written};
-use jobs::{Collisions, JobList, RestoredTasks};
+use jobs::{Collisions, JobList, RestoredTasks, TaskRestoreError};
 use transfer::address::Address;
 use transfer::counts::keys as counted;
 use transfer::destination::Destination;
@@ -338,8 +338,11 @@ fn import_tasks(client: &TaskClient<'_>, backup: &FullBackup) -> Result<u64, Str
 /// Lets the imported tasks start, and reports them. Fails if some were dropped.
 fn start_tasks(client: &TaskClient<'_>, file: &TaskFile, added: u64) -> Result<(), String> {
     // A node that the restore has turned into a cluster forgets a restore that holds no task.
+    let not_begun = TaskRestoreError::NotBegun.to_string();
     let finished = match client.finish(file) {
-        Err(_) if file.tasks() == 0 => Ok(RestoredTasks::default()),
+        Err(error) if file.tasks() == 0 && error.to_string().contains(&not_begun) => {
+            Ok(RestoredTasks::default())
+        }
         finished => finished,
     };
     let finished = finished.map_err(|error| {

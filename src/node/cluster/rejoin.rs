@@ -6,7 +6,7 @@
 use std::io;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -20,6 +20,7 @@ use crate::node::observe::logging::Log;
 use crate::node::signals::Orders;
 use crate::node::startup::shard_threads::ShardThreads;
 use crate::node::startup::storage::open_directory;
+use crate::node::upgrade::PARENT_VARIABLE;
 
 /// The time for open requests. It is short, since the node accepts no connection meanwhile.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -103,7 +104,13 @@ impl Rejoin {
         }
 
         log.flush();
-        let error = Command::new(self.program).args(std::env::args_os().skip(1)).exec();
-        Err(RejoinError::Restart(error))
+        let mut command = Command::new(self.program);
+        command.args(std::env::args_os().skip(1));
+
+        // After an upgrade in place, these would make the node wait for a process that has ended.
+        if std::env::var_os(PARENT_VARIABLE).is_some() {
+            command.env_remove(PARENT_VARIABLE).stdin(Stdio::null());
+        }
+        Err(RejoinError::Restart(command.exec()))
     }
 }

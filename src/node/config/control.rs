@@ -33,6 +33,8 @@ pub(crate) fn applied(options: &ServeOptions) -> Result<Option<ConfigState>, Str
         return Ok(None);
     }
     let Some(path) = path else { return Ok(None) };
+    controlplane::stopped::check_membership(&path).map_err(|error| error.to_string())?;
+
     match last_served(&path) {
         Ok(state) => Ok(state),
         // No sign of a stored configuration: the node may run without a data directory.

@@ -17,7 +17,7 @@ use rustix::net::{
 use serde::{Deserialize, Serialize};
 
 /// Environment variable with the old process's PID. If set, standard input is the upgrade channel.
-pub(super) const PARENT_VARIABLE: &str = "CORELANE_UPGRADE_FROM";
+pub(crate) const PARENT_VARIABLE: &str = "CORELANE_UPGRADE_FROM";
 const MAX_MESSAGE_BYTES: usize = 128 << 10;
 
 /// A listening socket that is passed to the new process in an upgrade.

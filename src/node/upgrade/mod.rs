@@ -30,7 +30,7 @@ mod unused_listeners;
 use std::io;
 use std::path::PathBuf;
 
-pub(crate) use channel::SharedSocket;
+pub(crate) use channel::{PARENT_VARIABLE, SharedSocket};
 pub(crate) use flags::NodeFlags;
 pub(crate) use handover::RunningNode;
 pub(crate) use inheritance::Inheritance;

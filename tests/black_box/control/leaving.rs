@@ -1,6 +1,7 @@
 //! What happens to a node's tasks when it leaves a cluster, or joins one.
 
 use std::fs;
+use std::path::Path;
 use std::process::Command;
 
 use rustix::process::Signal;
@@ -8,7 +9,7 @@ use rustix::process::Signal;
 use super::control_plane::{SOON, start, token};
 use support::commands::{apply, must_soon, run_with};
 use support::http_node::Folder;
-use support::{Node, eventually};
+use support::{Node, Options, eventually};
 
 /// No node has `--worker`, so the tasks of this job keep waiting.
 const JOB: &str = "apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {name: mail}\n\
@@ -28,13 +29,18 @@ fn kill(mut node: Node) {
     node.wait(SOON);
 }
 
-/// Runs `cluster leave`, and returns its warnings.
-fn leave(dir: &Folder) -> String {
-    let mut command = Command::new(support::node::binary());
-    let output = command.args(["cluster", "leave"]).arg(dir.path(DATA)).output().expect("run");
+/// Runs a command for the stopped directory `data`, and returns all its output.
+#[track_caller]
+fn run_stopped(args: &[&str], data: &Path) -> String {
+    let output = Command::new(support::node::binary()).args(args).arg(data).output().expect("run");
 
     assert!(output.status.success(), "{output:?}");
-    String::from_utf8(output.stderr).expect("text")
+    String::from_utf8([output.stdout, output.stderr].concat()).expect("text")
+}
+
+/// Runs `cluster leave`, and returns its output.
+fn leave(dir: &Folder) -> String {
+    run_stopped(&["cluster", "leave"], &dir.path(DATA))
 }
 
 #[test]
@@ -78,7 +84,9 @@ fn a_node_with_a_damaged_log_leaves_without_deleting_its_files() {
     kill(node);
     fs::write(dir.path(DATA).join("raft/config/snapshot"), "damaged").expect("write");
 
-    leave(&dir);
+    let large = fs::File::create(dir.path(DATA).join("snapshots/large")).expect("create");
+    large.set_len(32 << 20).expect("a sparse file");
+    assert!(leave(&dir).contains("not counted"));
 
     for name in ["cluster/node", "configuration", "raft/jobs"] {
         assert!(!dir.path(DATA).join(name).exists(), "{name}");
@@ -123,9 +131,50 @@ fn tasks_from_before_a_join_are_set_aside_for_those_of_the_cluster() {
     kill(node);
     let own_log = fs::read(dir.path(DATA).join("jobs/log")).expect("a log");
 
-    let mut command = Command::new(support::node::binary());
-    command.args(["cluster", "leave", "--keep-configuration"]).arg(dir.path(DATA));
-    let output = String::from_utf8(command.output().expect("run").stdout).expect("text");
+    let output = run_stopped(&["cluster", "leave", "--keep-configuration"], &dir.path(DATA));
     assert!(output.contains("before-leave-2/jobs/log now has the 1 task from"), "{output}");
     assert_eq!(fs::read(dir.path(DATA).join("before-leave-2/jobs/log")).expect("a log"), own_log);
+}
+
+#[test]
+#[ignore = "ci: slow"]
+fn an_interrupted_leave_keeps_the_node_stopped_until_it_is_repeated() {
+    let dir = Folder::new();
+    let data = dir.path(DATA);
+    let node = start_with_task(&dir);
+    token(&node);
+    must_soon(node.admin, &["job", "enqueue", "mail", "--id", "order-2"]);
+    kill(node);
+
+    // The state before the last move.
+    let keep = ["cluster", "leave", "--keep-configuration"];
+    run_stopped(&keep, &data);
+    fs::rename(data.join("before-leave-1/raft"), data.join("raft")).expect("rename");
+    fs::write(data.join("before-leave-1/.unfinished"), "").expect("write");
+
+    let options = Options::default().arg("--data-dir").arg(data.display().to_string());
+    let error = Node::try_start(options).err().expect("a member does not start alone");
+    assert!(error.contains("cluster/node is missing"), "{error}");
+
+    let output = run_stopped(&keep, &data);
+    assert!(!output.contains("2 from before") && !output.contains("leave-2"), "{output}");
+    assert!(data.join("before-leave-1/raft/jobs").exists());
+
+    let node = start(&dir, DATA, &[]);
+    eventually("the tasks stay", SOON, || {
+        run_with(node.admin, &["job", "tasks", "mail"], "").out.contains("order-2")
+    });
+}
+
+#[test]
+#[ignore = "ci: slow"]
+fn an_interrupted_bootstrap_leaves_a_single_node() {
+    let dir = Folder::new();
+    let node = start(&dir, DATA, &[]);
+    token(&node);
+    kill(node);
+
+    // A bootstrap writes this file last.
+    fs::remove_file(dir.path(DATA).join("cluster/node")).expect("remove");
+    apply(start(&dir, DATA, &[]).admin, JOB);
 }

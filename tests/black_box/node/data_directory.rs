@@ -263,6 +263,48 @@ fn salvage_recovers_keys_despite_damaged_headers() {
     }
 }
 
+/// `salvage` names all losses, and fails if it loses a whole part.
+#[test]
+#[ignore = "ci: slow"]
+fn salvage_does_not_hide_a_partial_result() {
+    let dir = fresh_dir();
+    let data = dir.join("data");
+    let from = data.display().to_string();
+    let to = |name: &str| dir.join(name).display().to_string();
+    let start = |data: &str| Node::try_start(Options::default().arg("--data-dir").arg(data));
+    let fail = |name: &str| {
+        let mut command = Command::new(binary());
+        let output = tools::run(command.args(["salvage", &from, "--to", &to(name)]), SOON);
+        assert!(!output.status.success(), "{output:?}");
+        String::from_utf8(output.stderr).expect("text")
+    };
+
+    let mut node = start(&from).expect("a new directory");
+    node.signal(rustix::process::Signal::TERM);
+    node.wait(SOON);
+
+    fs::create_dir_all(data.join("jobs")).expect("a folder");
+    let log = "corelane jobs 1 0123456789abcdef\ndamaged to the end";
+    fs::write(data.join("jobs/log"), log).expect("write");
+    fs::write(data.join("admin.token"), [0xff; 8]).expect("write");
+    let message = salvage(&from, &to("tail"));
+    assert!(message.contains("jobs/log is damaged from byte 33 on"), "{message}");
+    assert!(message.contains("admin.token is not copied"), "{message}");
+    drop(start(&to("tail")).expect("a sound directory"));
+
+    fs::write(data.join("configuration"), "damaged").expect("write");
+    assert!(fail("documents").contains("the result is incomplete"));
+
+    // This log can be neither read nor replaced.
+    fs::remove_file(data.join("jobs/log")).expect("remove");
+    fs::create_dir(data.join("jobs/log")).expect("a folder");
+    fail("unfinished");
+    let error = start(&to("unfinished")).err().expect("a partial result does not start");
+    assert!(error.contains("unfinished-salvage"), "{error}");
+
+    fs::remove_dir_all(dir).expect("clean up");
+}
+
 /// Once `salvage` has saved the keys, other failures are only warnings.
 #[test]
 #[ignore = "ci: needs root"]

@@ -15,8 +15,8 @@ use crate::cluster::{ClusterIdentity, identity};
 use crate::placement;
 
 /// The parent of the two Raft logs.
-const RAFT_DIR: &str = "raft";
-const JOB_LOG: &str = "jobs/log";
+pub(super) const RAFT_DIR: &str = "raft";
+pub(super) const JOB_LOG: &str = "jobs/log";
 
 /// What a node keeps of the cluster that it leaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,7 +86,10 @@ impl StoredState {
             return Err(ConvertError::NoCluster);
         }
 
-        let mut archive = Archive::new(&directory);
+        let mut archive = match is_member {
+            true => Archive::resumable(&directory),
+            false => Archive::new(&directory),
+        };
         let mut converted = Converted::default();
         if keep != Keep::Nothing {
             self.keep_in_place(keep, &mut archive, &mut converted)?;
@@ -122,9 +125,16 @@ impl StoredState {
         let configuration = configuration.ok_or(ConvertError::NoConfiguration)?;
 
         if let Some(jobs) = self.take_cluster_jobs() {
+            // Even an empty log is archived, so that neither a repeat nor an undo takes the cluster's
+            // tasks for those from before the join.
+            if !directory.join(JOB_LOG).try_exists()? {
+                StoredJobs::default().write(&directory)?;
+            }
+            give_to_owner(&directory, &directory.join(jobs::DIR))?;
+            give_to_owner(&directory, &directory.join(JOB_LOG))?;
+
             archive.preserve(JOB_LOG)?;
             jobs.write(&directory)?;
-            give_to_owner(&directory, &directory.join(jobs::DIR))?;
             give_to_owner(&directory, &directory.join(JOB_LOG))?;
         }
 
@@ -155,24 +165,28 @@ impl StoredState {
 
         // A skipped record may be the end of a run, which would then start again.
         let job_log = if self.member.is_some() { Part::Cluster } else { Part::OwnJobs };
-        let is_damaged = |part| self.unreadable.iter().any(|it| it.part == part && it.is_damage);
-        let must_pause = has_other_voters || is_damaged(job_log);
-        let must_rewrite = must_pause || is_damaged(Part::OwnJobs);
+        let is_unreadable = |part| self.unreadable.iter().any(|it| it.part == part);
+        let must_pause = has_other_voters || is_unreadable(job_log);
+        let needs_log = must_pause || is_unreadable(Part::OwnJobs);
 
-        let mut jobs = self.take_cluster_jobs();
-        if jobs.is_some() && self.own_jobs.as_ref().is_some_and(|own| !own.is_empty()) {
-            archive.preserve(JOB_LOG)?;
-        }
-        if jobs.is_none() && must_rewrite {
-            jobs = Some(self.own_jobs.take().unwrap_or_default());
-        }
+        // Each log is written anew, since the copy of the file may have failed.
+        let own_jobs = self.own_jobs.take();
+        let jobs = match self.take_cluster_jobs() {
+            Some(of_cluster) => {
+                if let Some(own) = own_jobs.filter(|own| !own.is_empty()) {
+                    own.write(target)?;
+                    archive.preserve(JOB_LOG)?;
+                }
+                Some(of_cluster)
+            }
+            None => own_jobs.or_else(|| needs_log.then(StoredJobs::default)),
+        };
         if let Some(mut jobs) = jobs {
             let documents = configuration.iter().flat_map(|it| it.documents().jobs().names());
             converted.paused = must_pause.then(|| jobs.pause_all(documents));
             jobs.write(target)?;
         }
 
-        // After the jobs, so that an interrupted command leaves no documents whose jobs are not paused.
         if let Some(configuration) = &configuration {
             write_configuration(target, configuration)?;
         }

@@ -5,6 +5,7 @@
 
 mod archive;
 mod convert;
+mod lost_membership;
 mod remedy;
 mod summary;
 
@@ -22,6 +23,7 @@ use super::machine::{ConfigMachine, Replicated};
 use super::{CONFIG_DIR, ClusterIdentity, JOBS_DIR};
 pub use archive::is_archive;
 pub use convert::{ConvertError, Converted, Keep, KeptIdentity};
+pub use lost_membership::{LostMembership, check_membership};
 pub use summary::{CacheCopy, MemberRole, Summary};
 
 /// A part of a data directory that has its own remedy when it is damaged.
@@ -91,8 +93,11 @@ impl StoredState {
         let logged = state.replicated().map(|it| ConfigState::clone(&it.configuration));
         state.configuration = served.into_iter().chain(logged).max_by_key(ConfigState::revision);
 
+        // An unfinished leave may have replaced the node's own log by a copy of the cluster's.
+        let unfinished = state.member.as_ref().and_then(|_| archive::find_unfinished(directory));
+        let unfinished = unfinished.filter(|path| path.join(convert::JOB_LOG).exists());
         let mut damage = Vec::new();
-        match StoredJobs::read_standalone(directory, &mut damage) {
+        match StoredJobs::read_standalone(unfinished.as_deref().unwrap_or(directory), &mut damage) {
             Ok(jobs) => state.own_jobs = jobs,
             Err(error) => state.add_failure(Part::OwnJobs, error),
         }

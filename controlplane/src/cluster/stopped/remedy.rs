@@ -21,7 +21,9 @@ impl StoredState {
                 "move the file configuration away: the cluster's log restores it".into()
             }
             (Part::Configuration, None) => {
-                "move the file configuration away to start without a configuration".into()
+                "move the file configuration away to start without a configuration. Then restore a \
+                 backup, or apply the documents again: that file has them as JSON"
+                    .into()
             }
             (Part::Identity, _) => {
                 "move the file identity away: the next cluster then gets a new one".into()
@@ -48,12 +50,20 @@ impl StoredState {
         );
 
         let cache = member.cache();
+        let copies = cache.iter().flat_map(|cache| &cache.other_copies);
+        let copies: Vec<_> = copies.map(|node| format!("node {node}")).collect();
         let has_other_copies = match &cache {
-            Some(cache) => !cache.other_copies.is_empty(),
+            Some(_) => !copies.is_empty(),
             None => member.role() == MemberRole::ProxyOnly,
         };
 
         match (member.has_other_voters(), part) {
+            (Some(false), _) if has_other_copies => format!(
+                "this node is the only voter of its cluster; {salvage}\nThen start a new cluster with \
+                 NEW_DIR. Other nodes had the keys in sync ({}): compare them with `corelane inspect \
+                 DIR` before you empty one, and prefer an intact copy",
+                copies.join(", ")
+            ),
             (Some(false), _) => format!("this node is the only voter of its cluster; {salvage}"),
             (None, Part::Cluster) => {
                 format!(

@@ -29,7 +29,9 @@ fn dir(world: &World, number: u64) -> String {
 
 fn damage_keys(world: &World) {
     match world.kind {
-        Survivor::Spare => fs::write(world.path(world.survivor).join("node"), "damage").unwrap(),
+        Survivor::Spare => {
+            fs::write(world.path(world.survivor).join("node"), "damage").expect("write")
+        }
         _ => world.damage("journal", &ledger::key(DAMAGED_ROUND)),
     }
 }
@@ -127,10 +129,15 @@ fn salvage(world: &mut World, is_log_damaged: bool) {
     assert_eq!(inspect(to.as_ref())["role"], "alone");
 
     let node = world.start(NEW);
-    let jobs = run_with(node.admin, &["job", "ls"], "");
-    assert!(jobs.out.contains("mail"), "{jobs:?}");
-    let is_paused = jobs.out.to_lowercase().contains("paused");
-    assert_eq!(is_paused, has_other_voters || is_log_damaged, "{jobs:?}");
+    let mut jobs = String::new();
+    eventually("the jobs are loaded", TIMEOUT, || {
+        let output = run_with(node.admin, &["job", "ls"], "");
+        jobs = output.out;
+        output.good && jobs.contains("mail")
+    });
+
+    let is_paused = jobs.to_lowercase().contains("paused");
+    assert_eq!(is_paused, has_other_voters || is_log_damaged, "{jobs}");
 }
 
 pub(super) fn salvage_damaged_keys(mut world: World) {
@@ -202,8 +209,9 @@ pub(super) fn start_a_new_cluster(mut world: World) {
     for &number in members.iter().filter(|number| **number != newest_keys) {
         world.call(number, "PING");
         let file = format!("old-{number}.rdb");
-        let from = format!("--from {}", world.node(number).resp);
-        page.run_with("corelane export old.rdb", &[("old.rdb", &file)], &from);
+        let from = world.node(number).resp.to_string();
+        let values = [("old-N.rdb", file.as_str()), ("NODE:6379", &from)];
+        page.run_with("corelane export old-N.rdb --from NODE:6379", &values, "");
 
         page.says("`FLUSHALL`");
         world.call(number, "FLUSHALL");

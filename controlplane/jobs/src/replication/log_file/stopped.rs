@@ -5,7 +5,9 @@ use std::io::{self, BufRead, BufReader, Read};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
-use super::{HEAD, LogFile, LogFileError, MAX_HEADER_BYTES, NAME, decode, identity, payload};
+use super::{
+    HEAD, LogFile, LogFileError, MAX_HEADER_BYTES, NAME, decode, identity, payload, replay,
+};
 use crate::state::State;
 
 /// The start of the header line in every version of the format.
@@ -18,17 +20,29 @@ impl LogFile {
         directory: &Path,
         damage: &mut Vec<String>,
     ) -> Result<Option<State>, LogFileError> {
-        match Self::read(directory) {
-            Ok(state) => return Ok(Some(state)),
-            Err(LogFileError::Io(_, error)) if error.kind() == io::ErrorKind::NotFound => {
-                return Ok(None);
+        let path = directory.join(NAME);
+        let failed = |error| LogFileError::Io(path.clone(), error);
+        let file = match File::open(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            opened => opened.map_err(failed)?,
+        };
+
+        // An invalid end may be a torn write, but also any number of acknowledged records.
+        let length = file.metadata().map_err(failed)?.len();
+        let damaged_end = |at: usize| format!("{} is damaged from byte {at} on", path.display());
+
+        match replay(&path, &file) {
+            Ok(replayed) => {
+                if (replayed.end as u64) < length {
+                    damage.push(damaged_end(replayed.end));
+                }
+                return Ok(Some(replayed.state));
             }
             Err(error @ LogFileError::Io(..)) => return Err(error),
             Err(LogFileError::Damaged(..)) => {}
         }
 
-        let path = directory.join(NAME);
-        let bytes = fs::read(&path).map_err(|error| LogFileError::Io(path.clone(), error))?;
+        let bytes = fs::read(&path).map_err(failed)?;
         let newer = || {
             let reason = "a newer version of corelane has written it; install that version";
             LogFileError::Io(path.clone(), io::Error::other(reason))
@@ -46,6 +60,8 @@ impl LogFile {
             let next = (at..bytes.len()).find_map(|at| Some((at, record_at(&bytes[at..])?)));
             if at == 0 || next.is_some_and(|(start, _)| start > at) {
                 damage.push(format!("{} is damaged at byte {at}", path.display()));
+            } else if next.is_none() && at < bytes.len() {
+                damage.push(damaged_end(at));
             }
             let Some((start, content)) = next else { return Ok(Some(state)) };
 
