@@ -126,7 +126,7 @@ fn a_torn_tail_is_dropped_and_earlier_corruption_is_rejected() {
     assert_eq!(after(|file| file.write_all_at(&[0; 100], 20_480).unwrap()).unwrap(), 2);
     for at in [12_288, 12_288 + 100, 4_096] {
         let refused = after(|file| file.write_all_at(&[99], at).unwrap()).unwrap_err();
-        assert!(refused.to_string().contains("remove it from its cluster"), "{refused}");
+        assert!(refused.to_string().contains("may have forgotten"), "{refused}");
     }
     assert!(after(|file| file.write_all_at(&[9], 30).unwrap()).is_err());
 }
