@@ -255,6 +255,15 @@ impl Walk {
                     self.place.position += 1;
                     continue;
                 }
+                // A reading can keep dot segments, which no rewrite accepts. That refuses nothing: the
+                // path that the request's own rule has built gets its own dry run.
+                Verdict::Fail(ProxyError::BadRewrite)
+                    if candidate.kind == PathKind::Reading
+                        && subject.paths.has_visited(self.place.rule) =>
+                {
+                    self.place.position += 1;
+                    continue;
+                }
                 Verdict::Wait => return Err(Wait::FileLookup),
                 Verdict::Script(deadline) => return Err(Wait::Script(deadline)),
                 Verdict::Reroute => return Ok(Step::Reroute),
