@@ -219,7 +219,7 @@ const REMEDIES: &[(&str, &str)] = &[
     ("auth_denied", "see the log of the service in `forward.url`"),
     (
         "denied",
-        "check the [AccessPolicies](../proxy/proxy.md#access-control) of the route, and [Lua guards](lua.md#scripts-as-guards) for an ambiguous or rewritten path",
+        "check the [AccessPolicies](../proxy/proxy.md#access-control) of the route, and [closed paths](filters.md#closed-paths)",
     ),
     ("limited", "wait as `Retry-After` says, or raise the [limit](../proxy/rate-limits.md)"),
     ("no_bucket", "raise `--limit-buckets`"),

@@ -95,8 +95,8 @@ mod tests {
     #[test]
     fn a_new_root_takes_the_steps_of_a_rotation() {
         let both = vec![vec![1], vec![2]];
-        let mut state = Replicated::default();
-        state.trust = Trust { number: 1, signer: 0, authorities: both.clone() };
+        let trust = Trust { number: 1, signer: 0, authorities: both.clone() };
+        let mut state = Replicated { trust, ..Replicated::default() };
         state.issuers.bind(&[2], Some(issuer(11, 10)));
         assert_eq!(state.workload_authorities(both.clone()), [[1], [10]]);
 

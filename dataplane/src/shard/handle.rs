@@ -71,11 +71,6 @@ impl ShardHandle {
         self.drain_limit.get().copied().unwrap_or(DRAIN)
     }
 
-    /// See [`CacheHandle::key_bytes`].
-    pub fn key_bytes(&self) -> u64 {
-        self.cache.key_bytes()
-    }
-
     /// See [`CacheHandle::redis_client_bytes`].
     pub fn redis_client_bytes(node: &[Arc<Self>]) -> u64 {
         CacheHandle::redis_client_bytes(&Self::caches(node))

@@ -166,7 +166,7 @@ impl BudgetMeter {
 
         vec![
             row(Budget::ALL, process.used_bytes).limit(process.limit_bytes),
-            row("keys", self.sum(ShardHandle::key_bytes))
+            row("keys", self.sum(|shard| shard.key_bytes()))
                 .limit(cache.limit_bytes)
                 .refused(refused.keys),
             row("redis_clients", ShardHandle::redis_client_bytes(&self.shards))
