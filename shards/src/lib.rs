@@ -19,9 +19,11 @@ pub mod session;
 pub mod settings;
 pub mod slot_routing;
 pub mod slow_log;
+#[cfg(test)]
+mod test_allocator;
 pub mod tracking;
 
 pub use base::{
-    ids, link, pairing, partition, quota, replica_map, rng, slot, slot_map, stripes, swar, time,
-    timer_wheel,
+    ids, link, pairing, partition, quota, replica_map, rng, room, slot, slot_map, stripes, swar,
+    time, timer_wheel,
 };

@@ -10,12 +10,17 @@ use std::fmt::Display;
 use std::io::Write;
 use std::ops::Range;
 
+use base::room;
 use store::pace;
 use store::{Blob, Value};
+
+use crate::command::CommandError;
 
 /// Length above which a slice of a value is referenced instead of copied. Copying this much takes
 /// 10 us, while a reference keeps the whole value alive.
 const SPLICED_FROM: usize = 64 << 10;
+/// Length from which a buffer asks for room as it grows.
+pub(crate) const LONG_BYTES: usize = 128 << 10;
 
 /// The wire protocol of a client: a RESP version, or a memcached protocol.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -49,6 +54,24 @@ pub struct Reply {
     pub blobs: Vec<(usize, Blob)>,
     /// The RESP version in which the next reply is encoded.
     pub protocol: Protocol,
+    /// Whether the reply in progress may be given up for lack of memory.
+    pub guard: Guard,
+}
+
+/// Whether a [`Reply`] asks for room. Only code that checks for [`Guard::Cut`] afterwards turns it on,
+/// so no client gets half of a reply.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Guard {
+    /// The reply never asks.
+    #[default]
+    Off,
+    /// The reply asks once it is long.
+    On,
+    /// The reply asks once it exceeds a unit of the node's memory, so that a small script or
+    /// transaction never fails halfway.
+    Lenient,
+    /// There was no room, and further elements are dropped.
+    Cut,
 }
 
 /// A position in a [`Reply`]. See [`Reply::rewind`].
@@ -110,6 +133,11 @@ impl Reply {
         bytes + self.blobs[mark.blobs..].iter().map(|(_, blob)| blob.len()).sum::<usize>()
     }
 
+    /// Bytes encoded since `mark`, without large values.
+    pub(crate) fn copied_since(&self, mark: Mark) -> usize {
+        self.bytes.len() - mark.bytes
+    }
+
     /// Discards everything that was encoded since the mark.
     pub fn rewind(&mut self, mark: Mark) {
         self.bytes.truncate(mark.bytes);
@@ -120,6 +148,10 @@ impl Reply {
     pub(crate) fn insert_at(&mut self, mark: Mark, encode: impl FnOnce(&mut Self)) {
         let end = self.bytes.len();
         encode(self);
+        if self.guard == Guard::Cut {
+            return;
+        }
+
         let added = self.bytes.len() - end;
         let mut header = [0; MAX_NUMBER_BYTES];
         header[..added].copy_from_slice(&self.bytes[end..]);
@@ -155,6 +187,20 @@ impl Reply {
         self.bytes = whole;
     }
 
+    /// Like [`Self::flatten`], for a script. The reply becomes an error if the copy does not fit.
+    #[inline]
+    pub(crate) fn flatten_if_room(&mut self) {
+        if self.blobs.is_empty() {
+            return;
+        }
+
+        if self.len() < room::unit() || room::take(self.len()) {
+            self.flatten();
+        } else {
+            self.replace_by_error(Mark::START, CommandError::NO_ROOM);
+        }
+    }
+
     /// Whether the output since the mark begins with an error.
     pub fn is_error_since(&self, mark: Mark) -> bool {
         self.bytes.get(mark.bytes) == Some(&b'-')
@@ -169,15 +215,74 @@ impl Reply {
         self.protocol == Protocol::Resp3
     }
 
-    /// The yield point before an element.
+    /// The yield point before an element. Returns `false` if the element must be dropped.
     #[inline(always)]
-    fn begin_element(&mut self) {
+    fn begin_element(&mut self) -> bool {
         pace::item();
+        self.bytes.len() < LONG_BYTES || self.extend_long(MAX_NUMBER_BYTES)
+    }
+
+    /// Prepares a long buffer for `len` more bytes. Returns `false` if the reply is cut.
+    #[inline(never)]
+    fn extend_long(&mut self, len: usize) -> bool {
+        /// Covers the short string that may follow without a question.
+        const ELEMENT_BYTES: usize = 108;
+        let len = len + ELEMENT_BYTES;
+
+        let is_exempt = |used: usize| self.guard == Guard::Lenient && used + len < room::unit();
+        if self.guard != Guard::Off {
+            let has_room = self.guard != Guard::Cut
+                && (room::take(len + pace::growth_copy(&self.bytes, len))
+                    || is_exempt(self.bytes.len()));
+            if !has_room {
+                self.guard = Guard::Cut;
+                return false;
+            }
+        }
+
         pace::keep_room(&mut self.bytes);
+        true
+    }
+
+    /// Lets the reply from here on be cut. Returns the state for [`Self::end_guard`].
+    #[inline]
+    pub(crate) fn begin_guard(&mut self, guard: Guard) -> Guard {
+        std::mem::replace(&mut self.guard, guard)
+    }
+
+    /// Restores the `outer` state, and fails if the reply was cut. The caller must then rewind it.
+    #[inline]
+    pub(crate) fn end_guard(&mut self, outer: Guard) -> Result<(), CommandError> {
+        match std::mem::replace(&mut self.guard, outer) {
+            Guard::Cut => Err(CommandError::NoRoom),
+            _ => Ok(()),
+        }
+    }
+
+    /// Encodes elements that may not fit. A command that removes them does so only afterwards.
+    #[inline]
+    pub(crate) fn guarded(&mut self, encode: impl FnOnce(&mut Self)) -> Result<(), CommandError> {
+        let outer = self.begin_guard(Guard::On);
+        encode(self);
+        self.end_guard(outer)
+    }
+
+    /// Replaces all since `mark` by an error.
+    #[cold]
+    pub(crate) fn replace_by_error(&mut self, mark: Mark, text: &str) {
+        let is_long = self.bytes.len() - mark.bytes >= LONG_BYTES;
+
+        self.rewind(mark);
+        if is_long {
+            self.bytes.shrink_to(mark.bytes + LONG_BYTES);
+        }
+        self.error(text.as_bytes());
     }
 
     fn number(&mut self, kind: u8, n: i64) {
-        self.begin_element();
+        if !self.begin_element() {
+            return;
+        }
 
         let mut text = [0; MAX_NUMBER_BYTES];
         let len = spell(&mut text, kind, n);
@@ -242,8 +347,9 @@ impl Reply {
 
     /// Appends a bulk string.
     pub fn bulk(&mut self, bytes: &[u8]) {
-        self.begin_element();
-        self.put_bulk(bytes);
+        if self.begin_element() {
+            self.put_bulk(bytes);
+        }
     }
 
     /// Like [`Self::bulk`], without a yield point for a short string.
@@ -276,6 +382,10 @@ impl Reply {
 
     #[inline(never)]
     fn long_bulk(&mut self, bytes: &[u8]) {
+        if self.bytes.len() + bytes.len() >= LONG_BYTES && !self.extend_long(bytes.len()) {
+            return;
+        }
+
         self.number(b'$', bytes.len() as i64);
         pace::reserve(&mut self.bytes, bytes.len() + 2);
         pace::extend(&mut self.bytes, bytes);
@@ -335,19 +445,20 @@ impl Reply {
     pub(crate) fn double_text(&mut self, text: &[u8]) {
         pace::lookup();
 
-        if self.resp3() {
+        if !self.resp3() {
+            self.bulk(text);
+        } else if self.guard != Guard::Cut {
             self.bytes.push(b',');
             self.bytes.extend_from_slice(text);
             self.bytes.extend_from_slice(b"\r\n");
-        } else {
-            self.bulk(text);
         }
     }
 
     /// Appends a null, which is a null bulk string in RESP2.
     pub fn null(&mut self) {
-        self.begin_element();
-        self.bytes.extend_from_slice(if self.resp3() { b"_\r\n" } else { b"$-1\r\n" });
+        if self.begin_element() {
+            self.bytes.extend_from_slice(if self.resp3() { b"_\r\n" } else { b"$-1\r\n" });
+        }
     }
 
     /// Appends a null, which is a null array in RESP2.

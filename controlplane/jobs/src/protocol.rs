@@ -138,6 +138,9 @@ pub(super) struct Heartbeat {
     /// From a node: the disk space up to which all tasks may grow on it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) disk_limit: Option<u64>,
+    /// From a node: the memory up to which all tasks may grow on it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) memory_limit: Option<u64>,
     /// The worker is shutting down or its disk is stalled, and it wants no further assignments.
     #[serde(rename = "isEnding")]
     pub(super) is_draining: bool,

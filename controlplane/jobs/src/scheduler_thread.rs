@@ -245,6 +245,9 @@ impl<L: Log + 'static> SchedulerThread<L> {
                 if !worker.is_light() {
                     self.disk_limits.set(worker, heartbeat.disk_limit);
                 }
+                if !worker.is_light() && worker != self.shared.worker() {
+                    self.scheduler.memory_limits.set(worker, heartbeat.memory_limit);
+                }
                 let channel = self.sessions.receive(&mut self.scheduler, worker, *heartbeat, now);
                 self.replies.push(Box::new(move || _ = reply.send(channel)));
             }

@@ -120,7 +120,10 @@ impl Transport for NodeTransport {
     }
 
     async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<Channel, ProtocolError> {
-        let heartbeat = Heartbeat { disk_limit: self.shared.disk.limit(), ..heartbeat };
+        let offer = crate::TASK_MEMORY.offer();
+        let memory_limit = offer.map(|offer| self.shared.task_usage().memory() as u64 + offer);
+        let heartbeat =
+            Heartbeat { disk_limit: self.shared.disk.limit(), memory_limit, ..heartbeat };
 
         match &mut *self.heartbeats.lock().await {
             Some(peer) => call_leader(peer, HEARTBEAT, &heartbeat).await,

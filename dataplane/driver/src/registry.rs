@@ -4,7 +4,7 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::Arc;
 
 use lock_free::publish::Subscriber;
@@ -89,6 +89,10 @@ impl ConnRegistry {
         socket: Socket,
         listener: Listener,
     ) -> io::Result<ConnKey> {
+        if let Socket::Kernel(fd) = &socket {
+            crate::net::buffer_limits::apply(fd.as_fd());
+        }
+
         let owner = listener.service.owner();
         let Some(profile) = listener.tls else { return self.open(driver, socket, owner) };
 

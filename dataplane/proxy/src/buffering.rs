@@ -15,6 +15,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use base::room::{self, Need};
 use base::time::Nanos;
 use driver::telemetry::ProxyStats;
 use http_codec::{Body, BodyEvent, Framing, Version};
@@ -236,7 +237,7 @@ impl BodyBuffers {
             &stats.bodies_buffered
         } else if len > own.max_buffered_bytes {
             &stats.bodies_too_long
-        } else if self.used_bytes.get() > self.max_bytes {
+        } else if self.used_bytes.get() > self.max_bytes || !room::has(Need::Buffer, len as usize) {
             &stats.bodies_without_memory
         } else {
             return Ok(false);

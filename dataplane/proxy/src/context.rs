@@ -18,8 +18,6 @@ use super::{CacheMessage, ShareMessage};
 pub struct Capacity<'a> {
     /// The node's open clients.
     pub clients: &'a ClientCounts,
-    /// Whether the node has no memory for further HTTP clients.
-    pub lacks_memory: bool,
     /// The shard's unsent bytes above which it must buffer as little as it can; 0 while memory is ample.
     pub max_unsent_bytes: usize,
 }

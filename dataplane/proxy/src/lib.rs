@@ -19,6 +19,7 @@ mod append_buffer;
 mod append_file;
 mod auth;
 mod backend;
+mod backlogs;
 pub mod batching;
 mod body_stream;
 mod buffering;
@@ -99,6 +100,7 @@ pub use active_config::{ActiveConfig, EndpointRegistry, EndpointView};
 pub use backend::endpoint_failure::Failure;
 pub use backend::members::{ActiveInputs, ResolvedName};
 pub use backend::share::ShareMessage;
+pub use backlogs::Backlog;
 pub use cache::{
     CacheMessage, CacheOutcome, CacheUsage, Purge, PurgeError, PurgeOrder, ResponseCache,
     ShardCache,

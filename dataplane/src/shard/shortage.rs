@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use driver::Owner;
 use host_info::descriptors::Supply;
+use shards::room::{self, Need};
 
 use super::ShardHandle;
 
@@ -34,7 +35,7 @@ pub(super) fn check(
         return Some(Shortage::Descriptors);
     }
 
-    (system == Owner::Http && node[0].memory_pressure.refuses_http()).then_some(Shortage::Memory)
+    (system != Owner::Resp && !room::has(Need::Connection, 0)).then_some(Shortage::Memory)
 }
 
 #[cold]

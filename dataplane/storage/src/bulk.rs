@@ -11,6 +11,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use base::room;
 use store::journal::BLOCK_BYTES;
 
 use super::disk::{Aligned, Disk, DiskFile};
@@ -71,7 +72,8 @@ impl<D: Disk> Bulk<D> {
     pub fn writer(&self, path: &Path) -> io::Result<BlockWriter<D>> {
         let file = self.disk.create(path)?;
         let ring = self.ring.as_ref().map(|ring| ring.open(path));
-        let (piece, pieces) = (Aligned::new(PIECE_BYTES), VecDeque::new());
+        let piece = Aligned::new(if room::is_short() { SHORT_WRITE_BYTES } else { PIECE_BYTES });
+        let pieces = VecDeque::new();
         let (later, timed_out) = (Vec::new(), Vec::new());
         Ok(BlockWriter { file, ring, piece, filled: 0, at: 0, pieces, later, timed_out })
     }
@@ -117,7 +119,9 @@ impl<D: Disk> BlockReader<D> {
     }
 
     fn ask(&mut self) {
-        while self.pieces.len() < self.depth && self.requested < self.len {
+        let depth = if room::is_short() { 1 } else { self.depth };
+
+        while self.pieces.len() < depth && self.requested < self.len {
             let ring = self.ring.as_ref().filter(|ring| ring.responds());
             let response = ring.map(|ring| ring.read(self.requested, PIECE_BYTES));
             self.pieces.push_back(Reading { at: self.requested, response });
@@ -189,7 +193,7 @@ impl<D: Disk> BlockWriter<D> {
             self.piece[self.filled..self.filled + len].copy_from_slice(now);
             self.filled += len;
             bytes = later;
-            if self.filled == PIECE_BYTES
+            if self.filled == self.piece.len()
                 || self.filled.is_multiple_of(SHORT_WRITE_BYTES) && self.is_executor_idle()
             {
                 self.pass_on(self.filled)?;
@@ -256,6 +260,15 @@ impl<D: Disk> BlockWriter<D> {
         let at = self.at;
         self.at += len as u64;
         self.filled = 0;
+
+        // Each write in flight needs a buffer of its own.
+        if room::is_short() {
+            while !self.pieces.is_empty() {
+                self.wait_for_oldest()?;
+            }
+            return self.file.write_all_at(&self.piece, len, at);
+        }
+
         let is_done = self.pieces.front().is_some_and(|oldest| oldest.response.is_ready());
         let written =
             if is_done || self.pieces.len() == DEPTH { self.wait_for_oldest()? } else { None };

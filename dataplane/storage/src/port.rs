@@ -212,6 +212,12 @@ impl Shared {
         self.waiting_bytes.load(Ordering::Relaxed).max(self.cached_bytes.load(Ordering::Relaxed))
     }
 
+    /// Whether the batches that wait in memory are too many for the node's room.
+    #[inline]
+    pub(super) fn lacks_room(&self) -> bool {
+        base::room::is_long_queue(self.waiting_bytes.load(Ordering::Relaxed))
+    }
+
     pub(super) fn delay(&self) -> JournalDelay {
         self.timers.delay(self.waiting_bytes.load(Ordering::Relaxed) > 0, clock())
     }
@@ -430,7 +436,7 @@ impl JournalPort {
     #[inline]
     pub fn is_behind(&self, was_behind: bool) -> bool {
         let limit = if was_behind { MAX_BACKLOG_BYTES / 2 } else { MAX_BACKLOG_BYTES };
-        self.shared.backlog_bytes() > limit
+        self.shared.backlog_bytes() > limit || self.shared.lacks_room()
     }
 
     /// The last journal position assigned on any shard. Once it is durable, so is every change that
@@ -521,7 +527,7 @@ impl JournalCursor {
     /// Whether the journal's backlog is too large, because the local disk cannot keep up with the
     /// primary.
     pub fn is_behind(&self) -> bool {
-        self.shared.backlog_bytes() > MAX_BACKLOG_BYTES
+        self.shared.backlog_bytes() > MAX_BACKLOG_BYTES || self.shared.lacks_room()
     }
 
     /// How far the disk is behind.

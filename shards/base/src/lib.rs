@@ -12,6 +12,7 @@ pub mod quota;
 pub mod rate;
 pub mod replica_map;
 pub mod rng;
+pub mod room;
 pub mod size;
 pub mod slot;
 pub mod slot_map;

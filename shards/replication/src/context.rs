@@ -8,6 +8,7 @@ use base::link::MemberId;
 use base::replica_map::{
     ClusterSpec, Epoch, Incarnation, MapChange, ReplicaMap, ReplicaSet, set_id,
 };
+use base::room;
 use base::stripes::StripeSet;
 use base::time::Nanos;
 
@@ -110,6 +111,8 @@ pub struct LocalState {
     pub domain: FailureDomain,
     /// The node's memory use and limit.
     pub capacity: Capacity,
+    /// What the node's memory has left; `None` while that is ample.
+    pub room: Option<crate::NodeRoom>,
     /// The setting `repl-backlog-size`.
     pub backlog_size: BacklogSize,
     /// The hash slot assignment (which slots to serve, pause and delete) that all shards have
@@ -203,9 +206,16 @@ impl Context {
         self.log.position().filter(|position| set_id(position.epoch) == self.view.set.id())
     }
 
-    /// The maximum memory of the backlog.
+    /// The maximum memory of the backlog. It gives way to the keys when the node lacks room.
     pub(super) fn backlog_limit(&self) -> u64 {
-        self.local.backlog_size.limit(self.local.capacity.used)
+        let limit = self.local.backlog_size.limit(self.local.capacity.used);
+
+        room::current().map_or(limit, |room| limit.min(room.cache_limit(self.log.backlog_bytes())))
+    }
+
+    /// What the memory of another node has left; `None` if that is ample or unknown.
+    pub(super) fn room_of(&self, node: MemberId) -> Option<crate::NodeRoom> {
+        self.peers.status(node, self.now)?.room
     }
 
     pub(super) fn health(&self) -> Health {

@@ -212,7 +212,11 @@ impl Feed {
         if !cx.log.can_resume(sent) || self.resync.is_some() && self.is_stuck(cx) {
             return self.stop();
         }
-        while self.in_flight(cx, sent) < WINDOW_BYTES {
+
+        // The data in flight takes memory on both nodes.
+        let rooms = cx.local.room.into_iter().chain(cx.room_of(to));
+        let window = rooms.fold(WINDOW_BYTES, |window, room| window.min(room.free / 8));
+        while self.in_flight(cx, sent) < window.max(WINDOW_BYTES / 16) {
             if let Some(resync) = &mut self.resync
                 && resync.queue.front().is_some_and(|(after, _)| *after <= sent)
                 && let Some((_, chunk)) = resync.queue.pop_front()

@@ -41,7 +41,9 @@ pub use checkpoint::{Anchor, CHECKPOINT_BYTES, Checkpoint};
 pub use context::{Action, ClusterView, LocalState, NodeIdentity, StoreMode};
 pub use delay::{DISK_STALL_TIME, DiskLatency, ReplicaDelay};
 pub use log::{Block, History, LogPosition, Offset};
-pub use message::{Body, Capacity, FailureDomain, Health, Message, ResyncChunk, Successor};
+pub use message::{
+    Body, Capacity, FailureDomain, Health, Message, NodeRoom, ResyncChunk, Successor,
+};
 pub use moves::{CancelReason, CancelledMoves, MoveObstacle, MoveProgress, SlotPlan};
 pub use primary::{DRAIN_TIMEOUT, Gate};
 pub use ranges::join_ranges;

@@ -169,6 +169,17 @@ pub struct Status {
     pub(super) durable: Option<Offset>,
     /// The latency of the node's disk. Older releases do not send this.
     pub(super) disk: Option<DiskLatency>,
+    /// `None` while the node's memory is ample. Older releases do not send this.
+    pub(super) room: Option<NodeRoom>,
+}
+
+/// What the memory of a node has left.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NodeRoom {
+    /// The bytes up to which the node's keys may grow.
+    pub key_ceiling: u64,
+    /// The bytes that are left for data in transit.
+    pub free: u64,
 }
 
 /// The primary's periodic heartbeat, which asks the followers to renew its leader lease.

@@ -109,6 +109,7 @@ mod tests {
                     record_level: RECORD_LEVEL,
                     durable: None,
                     disk: None,
+                    room: None,
                 };
                 peers.receive(*node, status, now, UnixMs(own_clock));
             }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use base::link::MemberId;
 use base::replica_map::{Acknowledge, Epoch, Incarnation, ReplicaSet, SlowNodes};
+use base::room;
 use base::stripes::StripeSet;
 use base::time::Nanos;
 use store::journal::BatchHead;
@@ -435,7 +436,7 @@ impl Primary {
         Gate {
             lease_until,
             confirmed: waits.then_some(confirmed),
-            is_behind: lag > BACKLOG_BYTES / 2,
+            is_behind: lag > BACKLOG_BYTES / 2 || room::is_long_queue(lag),
         }
     }
 

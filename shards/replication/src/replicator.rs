@@ -13,7 +13,7 @@ use super::feed::Feed;
 use super::follower::Follower;
 use super::log::{Block, History, Log, Offset};
 use super::message::RECORD_LEVEL;
-use super::message::{Body, Health, Message, ResyncChunk, Status};
+use super::message::{Body, Health, Message, NodeRoom, ResyncChunk, Status};
 use super::moves::{CancelledMoves, MoveProgress, Mover, SlotPlan};
 use super::peers::{Peers, STATUS_INTERVAL};
 use super::primary::{Gate, Primary};
@@ -22,6 +22,8 @@ use super::spare::Spare;
 use super::standby::PrimaryView;
 use super::topology::IncompatibleNode;
 
+/// The shortest time between two statuses, while the room changes fast.
+const MIN_STATUS_INTERVAL: Nanos = crate::millis(10);
 /// Minimum gap between ticks that counts as a pause of this process. Such a pause must not count as
 /// silence of other nodes.
 const PAUSE: Nanos = super::millis(200);
@@ -122,6 +124,8 @@ pub struct Replicator {
     /// in that epoch again.
     led_epoch: Epoch,
     next_status: Nanos,
+    /// The room in the latest status.
+    reported_room: Option<NodeRoom>,
     last_tick: Nanos,
 }
 
@@ -158,6 +162,7 @@ impl Replicator {
             spare: Spare::new(now),
             led_epoch: 0,
             next_status: now,
+            reported_room: None,
             last_tick: now,
         };
         replicator.update_role();
@@ -337,6 +342,20 @@ impl Replicator {
         true
     }
 
+    /// The highest ceiling of keys among the other healthy replicas that are in sync, where `u64::MAX`
+    /// is none. `None` without such a replica.
+    pub fn roomiest_replica(&self) -> Option<u64> {
+        let cx = &self.cx;
+        let (primary, _) = self.serving_primary()?;
+
+        let replicas = cx.view.set.in_sync.keys().filter(|node| ![primary, cx.me].contains(node));
+        replicas
+            .filter_map(|node| cx.peers.status(*node, cx.now))
+            .filter(|status| status.health != Health::Faulted)
+            .map(|status| status.room.map_or(u64::MAX, |room| room.key_ceiling))
+            .max()
+    }
+
     /// Advances timers, sends due messages and makes proposals.
     pub fn tick(&mut self, local: LocalState, now: Now) {
         (self.cx.local, self.cx.now) = (local, now.mono);
@@ -363,7 +382,9 @@ impl Replicator {
                 primary.update_read_leases(cx, plan.executed - plan.held);
             }
         }
-        if cx.now >= self.next_status {
+        let may_send = cx.now.after(STATUS_INTERVAL) >= self.next_status.after(MIN_STATUS_INTERVAL);
+        if cx.now >= self.next_status || may_send && has_changed(self.reported_room, local.room) {
+            self.reported_room = local.room;
             self.next_status = cx.now.after(STATUS_INTERVAL);
             cx.broadcast(&Body::Status(Status {
                 version: cx.view.set.version,
@@ -378,6 +399,7 @@ impl Replicator {
                 record_level: RECORD_LEVEL,
                 durable: local.durable,
                 disk: Some(local.disk),
+                room: local.room,
             }));
         }
     }
@@ -590,4 +612,12 @@ impl Replicator {
             cancelled_moves: self.mover.cancelled,
         }
     }
+}
+
+/// Whether the primary should learn of a node's room before the next regular status.
+fn has_changed(reported: Option<NodeRoom>, room: Option<NodeRoom>) -> bool {
+    reported.zip(room).is_some_and(|(old, new)| {
+        old.free.abs_diff(new.free) > old.free / 8
+            || old.key_ceiling.abs_diff(new.key_ceiling) > old.free / 8
+    })
 }

@@ -11,7 +11,8 @@ use super::delay::DiskLatency;
 use super::log::{Block, LogPosition};
 use super::message::{
     Ack, Body, Capacity, FailureDomain, Health, Heartbeat, LeaseGrant, LeaseRequest, Message,
-    MoveAck, MoveData, MoveStage, ResyncChunk, ResyncProgress, ResyncStart, Status, Successor,
+    MoveAck, MoveData, MoveStage, NodeRoom, ResyncChunk, ResyncProgress, ResyncStart, Status,
+    Successor,
 };
 
 const STATUS: u64 = 1;
@@ -62,6 +63,9 @@ impl Message {
                 ]);
                 if let Some(disk) = status.disk {
                     put(&[disk.pending.0, disk.recent.0]);
+                    if let Some(room) = status.room {
+                        put(&[room.key_ceiling, room.free]);
+                    }
                 }
             }
             Body::Heartbeat(beat) => {
@@ -199,6 +203,10 @@ impl Reader<'_> {
         Ok(DiskLatency { pending: Nanos(self.word()?), recent: Nanos(self.word()?) })
     }
 
+    fn node_room(&mut self) -> Result<NodeRoom, WireError> {
+        Ok(NodeRoom { key_ceiling: self.word()?, free: self.word()? })
+    }
+
     fn lease_grant(&mut self) -> Result<LeaseGrant, WireError> {
         Ok(LeaseGrant {
             incarnation: self.word()?,
@@ -230,6 +238,7 @@ impl Reader<'_> {
                 record_level: self.word().unwrap_or(0),
                 durable: self.offset().unwrap_or(None),
                 disk: self.disk_latency().ok(),
+                room: self.node_room().ok(),
             }),
             HEARTBEAT => Body::Heartbeat(Heartbeat {
                 sent_at: Nanos(self.word()?),

@@ -87,6 +87,16 @@ impl<'a> Args<'a> {
         Some(&self.bytes[span.start as usize..][..span.len as usize])
     }
 
+    /// The size of the buffer that holds the arguments. It is their own size for the call of a script.
+    pub(crate) fn inline_bytes(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// Whether there are large arguments, or very many.
+    pub(crate) fn is_large(&self) -> bool {
+        self.is_large
+    }
+
     /// Size of the request in RESP encoding, including large arguments.
     pub(crate) fn encoded_len(&self) -> usize {
         let head = |number: usize| 4 + number.checked_ilog10().unwrap_or(0) as usize;

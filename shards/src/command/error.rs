@@ -33,6 +33,8 @@ pub enum CommandError {
     OutOfMemory,
     /// The operating system could not allocate memory.
     System,
+    /// The node has no room for the request, its work or its reply.
+    NoRoom,
     /// Any other error. The text starts with the error code.
     Other(String),
     /// Any other error, with a static text that starts with the error code.
@@ -40,6 +42,9 @@ pub enum CommandError {
 }
 
 impl CommandError {
+    /// The text of [`Self::NoRoom`].
+    pub const NO_ROOM: &str = "OOM the node has no memory left for this command";
+
     /// The reply's text without the leading `-`.
     pub fn text(&self) -> String {
         match self {
@@ -57,6 +62,7 @@ impl CommandError {
             Self::DbIndex => "ERR DB index is out of range".into(),
             Self::OutOfMemory => "OOM command not allowed when used memory > 'maxmemory'.".into(),
             Self::System => "OOM the system has no memory left for this value".into(),
+            Self::NoRoom => Self::NO_ROOM.into(),
             Self::Other(text) => text.clone(),
             Self::Text(text) => (*text).into(),
         }

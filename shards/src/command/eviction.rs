@@ -3,13 +3,13 @@
 
 #![forbid(unsafe_code)]
 
+use base::room::{self, Need, STEP_BYTES};
 use store::{Eviction, EvictionPolicy};
 
 use super::shard::STARTUP_BYTES;
-use super::{Args, Availability, Shard};
+use super::{Args, Availability, CommandSpec, Shard};
 use crate::ids::DbId;
 use crate::memory_budget::ShardUsage;
-use crate::script::Sha;
 use crate::time::Now;
 
 /// Maximum keys evicted per write, which bounds its latency. Later writes evict the rest.
@@ -26,16 +26,6 @@ const OVERSHOOT_DIVISOR: u64 = 16;
 const CEILING_OVERSHOOT_DIVISOR: u64 = 256;
 /// Above the ceiling, writes are refused once they outgrow eviction by the ceiling divided by this value.
 const CEILING_GROWTH_DIVISOR: u64 = 128;
-
-/// Growth from which a script needs room for all of it before it runs again.
-const LARGE_SCRIPT_BYTES: u64 = 512 << 10;
-
-/// The latest script that has added much to the keys.
-#[derive(Debug)]
-pub(super) struct LargeScript {
-    sha: Sha,
-    bytes: u64,
-}
 
 /// The outcome of one attempt to evict a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,37 +87,6 @@ impl Shard {
         limits.into_iter().filter(|limit| *limit > 0).min().unwrap_or(u64::MAX)
     }
 
-    /// Whether one write of `bytes` would take more than the node has left. The ceiling grants half
-    /// of that at a time.
-    pub(super) fn exceeds_free_memory(&self, bytes: u64) -> bool {
-        self.memory_ceiling > 0
-            && bytes / 2 > self.memory_ceiling.saturating_sub(self.node_memory_estimate())
-            && !self.follows_writer()
-    }
-
-    /// Whether the script `sha` is expected to take more memory than the node has left. A script is
-    /// never stopped halfway, so its latest run has to tell.
-    #[inline]
-    pub(super) fn is_script_too_large(&self, sha: &Sha) -> bool {
-        let Some(large) = self.large_script.as_ref().filter(|it| it.sha == *sha) else {
-            return false;
-        };
-
-        // With other arguments it may add little, so it is refused only near the end of the memory.
-        let bytes = large.bytes.min(self.node_memory_estimate() / 8);
-        // Lua and the journal hold the values, too.
-        self.exceeds_free_memory(2 * bytes)
-    }
-
-    /// Notes how much a run of the script `sha` has added to the keys so far.
-    pub(super) fn note_script_growth(&mut self, sha: &Sha, bytes: u64) {
-        if bytes >= LARGE_SCRIPT_BYTES {
-            self.large_script = Some(LargeScript { sha: *sha, bytes });
-        } else if bytes > 0 {
-            self.large_script.take_if(|large| large.sha == *sha);
-        }
-    }
-
     /// Whether a command that allocates memory may run. If `maxmemory` is set, first evicts keys to
     /// get below it.
     #[inline]
@@ -137,9 +96,10 @@ impl Shard {
 
     /// Like [`Self::has_room`], for a command whose long arguments must also fit.
     #[inline]
-    pub(super) fn has_room_for(&mut self, args: &Args<'_>, now: Now) -> bool {
+    pub(super) fn has_room_for(&mut self, spec: &CommandSpec, args: &Args<'_>, now: Now) -> bool {
         !self.has_memory_limit()
             || ((args.blobs().is_empty() || self.can_hold(args.large_value_bytes()))
+                && self.has_room_to_store(spec, args)
                 && self.make_room(now))
     }
 
@@ -187,6 +147,14 @@ impl Shard {
 
     #[inline(never)]
     fn check_limits(&mut self, now: Now) -> bool {
+        if self.memory_ceiling > 0 && !self.follows_writer() {
+            // The writers of a cache that evicts are held at the usual mark, after this write.
+            let need = if self.evicts_at_ceiling() { Need::Work } else { Need::Write };
+            if !room::has(need, STEP_BYTES) {
+                return false;
+            }
+        }
+
         if self.settings.maxmemory == 0 {
             self.publish_memory_usage();
             self.renew_allowance();
@@ -293,12 +261,35 @@ impl Shard {
             return None;
         }
         let used = self.node_memory_estimate();
-        let can_evict = || match &self.budget {
+        (used > self.overshoot_limit() && self.can_evict()).then_some(used)
+    }
+
+    /// Whether writes should wait until evicted keys have returned their memory to the node.
+    pub fn awaits_room(&self) -> bool {
+        self.can_make_room(0) && room::current().is_some_and(|room| room.above(Need::Write) < 0)
+    }
+
+    /// Whether eviction can free `bytes` of the node's memory. It never takes more than a quarter of
+    /// `maxmemory` for one write.
+    pub fn can_make_room(&self, bytes: usize) -> bool {
+        let maxmemory = self.settings.maxmemory;
+
+        self.memory_ceiling > 0
+            && self.evicts_at_ceiling()
+            && !self.follows_writer()
+            && bytes as u64 <= maxmemory / 4
+            && self.node_memory_estimate() > maxmemory / 2 + (bytes + room::unit()) as u64
+            && self.can_evict()
+    }
+
+    fn can_evict(&self) -> bool {
+        let policy = self.settings.policy;
+
+        match &self.budget {
             Some(budget) => budget.has_evictable_keys(policy),
             None if policy.is_volatile() => self.usage().expiring_keys > 0,
             None => self.usage().keys > 0,
-        };
-        (used > self.overshoot_limit() && can_evict()).then_some(used)
+        }
     }
 
     fn overshoot_limit(&self) -> u64 {

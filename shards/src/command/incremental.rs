@@ -16,9 +16,9 @@ use store::{
     Blob, BlobBuilder, Kind, OutOfMemory, OwnedValue, ScanCursor, ScanRange, Store, Value,
 };
 
-use super::Shard;
 use super::cursors::KeyCursors;
 use super::server::replication::ReplicaWait;
+use super::{CommandError, Shard};
 use crate::ids::{DbId, SlotId};
 use crate::reply::{Protocol, Reply};
 use crate::time::Now;
@@ -111,12 +111,21 @@ struct Walk {
 struct Found {
     count: usize,
     full: Vec<Blob>,
+    /// The length of `full` at the last request for room.
+    granted_chunks: usize,
     filling: Option<BlobBuilder>,
     /// The most recently encoded keys, which have not been moved into the reply's chunks yet.
     tail: Reply,
 }
 
 impl Found {
+    /// Asks for room each time a chunk has filled up. A short reply needs none.
+    fn has_room(&mut self) -> bool {
+        let is_due = std::mem::replace(&mut self.granted_chunks, self.full.len()) < self.full.len();
+
+        !is_due || self.full.last().is_none_or(|chunk| base::room::take(chunk.len()))
+    }
+
     fn add(&mut self, key: Value<'_>, store: &Store) {
         self.count += 1;
         match key {
@@ -263,6 +272,11 @@ impl IncrementalOp {
         while left.entries > 0 && left.work > 0 {
             base::spend(PIECE_NS);
 
+            if !walk.found.has_room() {
+                shard.stats.refused_out_of_memory.add(1);
+                reply.error(CommandError::NO_ROOM.as_bytes());
+                return true;
+            }
             if walk.left.is_empty() && !walk.is_at_end() {
                 walk.continue_visiting(&shard.store, now, &mut left);
             }
@@ -308,7 +322,7 @@ impl Walk {
             ends_here: options.ends_here,
             kind: options.kind,
             left: VecDeque::new(),
-            found: Found { count: 0, full: Vec::new(), filling: None, tail },
+            found: Found { count: 0, full: Vec::new(), granted_chunks: 0, filling: None, tail },
         }
     }
 

@@ -49,6 +49,7 @@ pub(crate) mod tests;
 mod throttle;
 mod timing;
 mod types;
+mod working_memory;
 
 use std::io;
 use std::path::Path;
@@ -116,6 +117,7 @@ pub use types::blocking::{awaited_keys, awaited_kind, resume_blocked, waits_unti
 pub(crate) use types::keys::copy_options;
 pub(crate) use types::sort;
 pub use types::streams::read::{first_attempt, resolve_first_attempt};
+pub use working_memory::DISCARDED_REQUEST;
 
 use store::Key;
 use store::notify::EventClass;
@@ -574,6 +576,8 @@ fn count_rejected(shard: &Shard, spec: &'static CommandSpec, text: &str) {
 const MANY_ARGS: usize = 64;
 /// Estimated time of a short command.
 const COMMAND_NS: u64 = 300;
+/// A part of an operation with a shorter reply is never refused, so that a small script ends.
+const MIN_ASKING_PART_BYTES: usize = 4 << 10;
 
 /// Executes a command that has passed the arity, authentication and ACL checks.
 #[inline(never)]
@@ -611,9 +615,9 @@ fn execute(
     let done = if timed { timing::call_named(&mut context) } else { (spec.handler)(&mut context) };
     if let Err(error) = done {
         let text = error.text();
-        context.reply.rewind(mark);
-        context.reply.error(text.as_bytes());
+        context.reply.replace_by_error(mark, &text);
         context.shard.stats.count_error(&text);
+        context.shard.stats.refused_out_of_memory.add((error == CommandError::NoRoom).into());
         context.shard.stats.failed_calls.of(spec).add(1);
     }
     let encoded = context.reply.len_since(mark);
@@ -658,8 +662,14 @@ pub(crate) fn run_sub_command(
         resumed: false,
         counted: false,
     };
-    let done = timing::call_part(&mut context);
+    let mut done = timing::call_part(&mut context);
     let flow = context.flow;
+
+    // The replies of an operation's parts add up.
+    let len = reply.bytes.len();
+    if len >= MIN_ASKING_PART_BYTES && spec.flags.has(Flags::READONLY) && !base::room::take(len) {
+        done = Err(CommandError::NoRoom);
+    }
     if shard.store.has_changes() {
         events::notify(shard, Some((session, spec, args)));
     }
@@ -712,7 +722,9 @@ pub(crate) fn read_piece(
         return reply.null();
     };
     let is_hit = found.is_some();
+    let mark = reply.mark();
     reply.value_or_null(found);
+    working_memory::limit_piece(reply, mark);
     shard.stats.count_lookup(is_hit);
     if !is_hit {
         if shard.settings.notify.has(EventClass::KeyMiss) {
@@ -745,9 +757,15 @@ pub fn run_local(
     let mut context =
         Context { shard, session, node, spec, args, now, reply, flow, in_exec, resumed, counted };
     let mark = context.reply.mark();
-    if let Err(error) = (spec.handler)(&mut context) {
-        context.reply.rewind(mark);
-        context.reply.error(error.text().as_bytes());
+    let done = if spec.flags.has(Flags::TIMED) {
+        working_memory::call_guarded(&mut context)
+    } else {
+        (spec.handler)(&mut context)
+    };
+
+    match done {
+        Ok(()) => working_memory::limit_queued_reply(spec, context.reply, mark),
+        Err(error) => context.reply.replace_by_error(mark, &error.text()),
     }
     matches!(context.flow, Flow::Close)
 }
@@ -755,7 +773,9 @@ pub fn run_local(
 /// The EXECABORT error if the shard is unavailable or out of memory for the queued commands.
 pub fn refuse_exec(shard: &mut Shard, session: &Session, now: Now) -> Option<CommandError> {
     let queue = session.transaction.iter().flat_map(|transaction| &transaction.queue);
-    transaction::rejection(shard, queue.map(|(spec, _)| *spec), |shard| shard.has_room(now))
+    let has_room =
+        |shard: &mut Shard| transaction::has_room(shard, session.transaction.as_deref(), now);
+    transaction::rejection(shard, queue.map(|(spec, _)| *spec), has_room)
 }
 
 /// Counts the error of a command in a transaction over several shards.
@@ -800,7 +820,7 @@ pub fn admit(
         reject_unadmitted(shard, session, (spec, args), reason, now, reply);
         return false;
     }
-    if !spec.flags.has(Flags::DENYOOM) || shard.has_room_for(args, now) {
+    if !spec.flags.has(Flags::DENYOOM) || shard.has_room_for(spec, args, now) {
         return true;
     }
     shard.stats.refused_out_of_memory.add(1);
@@ -833,9 +853,13 @@ fn refuse_unknown(
     if let Some(transaction) = &mut session.transaction {
         transaction.refused = true;
     }
-    shard.stats.refused_unknown.add(1);
+    let is_discarded = args.at(0) == DISCARDED_REQUEST;
+    shard.stats.refused_unknown.add((!is_discarded).into());
     let mut text = b"ERR ".to_vec();
-    if session.authenticated && args.at(0).eq_ignore_ascii_case(b"psync") {
+    if is_discarded {
+        shard.stats.refused_out_of_memory.add(1);
+        text = CommandError::NO_ROOM.into();
+    } else if session.authenticated && args.at(0).eq_ignore_ascii_case(b"psync") {
         text = server::export::NO_PSYNC.to_vec();
     } else if session.authenticated {
         let name = args.at(0);

@@ -8,9 +8,11 @@
 
 use std::sync::Arc;
 
+use base::room::{self, Need};
 use store::Key;
 
 use super::policy::RequestPolicy;
+use super::working_memory::{ELEMENT_BYTES, ask};
 use super::{
     Args, Availability, CommandError, CommandSpec, Context, Flags, Flow, Group, NodeApi, OwnedArgs,
     Shard, caller_of, execute, resolve,
@@ -35,6 +37,9 @@ const TURN: u32 = 4;
 const COMMANDS: u32 = 64;
 /// Time limit of a script that cannot yield.
 const ATOMIC_SCRIPT_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
+
+/// The memory of a script's text, tokens and compiled code, as a multiple of the text.
+const SCRIPT_COPIES: usize = 4;
 
 /// The error for clients that need keys which a script has locked for too long.
 pub const BUSY: &str =
@@ -116,6 +121,8 @@ pub fn learn_script(shard: &mut Shard, spec: &'static CommandSpec, args: &Args<'
 }
 
 fn learn(shard: &mut Shard, text: &[u8], stays: bool) -> Result<Arc<Script>, CommandError> {
+    ask(SCRIPT_COPIES * text.len())?;
+
     let (script, is_new) = shard.scripts.learn(text, stays)?;
     if is_new && !stays && shard.partition.shards() > 1 {
         shard.effects.learnt.push(script.clone());
@@ -220,8 +227,11 @@ pub(super) fn eval(c: &mut Context<'_>) -> Done {
     c.shard.stats.all_slots_scripts.add((script.reach == Reach::Anything).into());
     // Nothing is evicted between the commands of a transaction.
     let has_room = if c.in_exec { c.shard.transaction_has_room } else { c.shard.has_room(c.now) };
-    let has_room = has_room && !c.shard.is_script_too_large(&script.sha);
     let limits = limits_of(c.shard, c.session, c.spec, !has_room);
+    if c.args.is_large() {
+        // The run copies its arguments, and Lua does so again.
+        ask(2 * c.args.encoded_len() + c.args.len() * ELEMENT_BYTES)?;
+    }
     let may_yield = !has_one_step(c.shard, &script);
     let mut run = c.shard.scripts.begin(script, c.args, limits, c.now.mono)?;
     run.caller = caller_of(c.shard, c.session);
@@ -289,7 +299,6 @@ fn go_on(
 ) -> bool {
     let (mut pauses, mut commands) = (0, 0);
     let mut began = None;
-    let bytes_before = (shard.memory_ceiling > 0).then(|| shard.memory_for_limit());
     let done = loop {
         let requested = run.advance();
         if run.caller.is_some() {
@@ -318,10 +327,6 @@ fn go_on(
             run.abort("the script took longer than it may within a transaction");
         }
     };
-    if let Some(before) = bytes_before {
-        run.added_bytes += shard.memory_for_limit().saturating_sub(before);
-        shard.note_script_growth(run.sha(), run.added_bytes);
-    }
 
     shard.effects.log.append(&mut run.take_log());
     done
@@ -363,11 +368,17 @@ fn reply(
         return;
     }
     execute(shard, session, node, spec, &args, now, reply, true);
-    reply.flatten();
+    reply.flatten_if_room();
     run.db = session.db;
 }
 
 pub(super) fn load(c: &mut Context<'_>) -> Done {
+    // Clients load their scripts again at each start, also on a full node.
+    let is_known = c.shard.scripts.by_text(c.args.at(2)).is_some();
+    if !is_known && !room::has(Need::Write, SCRIPT_COPIES * c.args.at(2).len()) {
+        return Err(CommandError::NoRoom);
+    }
+
     let script = learn(c.shard, c.args.at(2), true)?;
     c.shard.store_script(&script);
     c.reply.bulk(&hex(&script.sha));

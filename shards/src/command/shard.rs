@@ -58,9 +58,10 @@ pub struct Shard {
     /// The memory of all shards' keys from which writes are refused, because the node has no more.
     /// It evicts only if `maxmemory` is a little higher. 0 is no ceiling.
     pub memory_ceiling: u64,
+    /// The memory that the latest write which lacked room has asked for, until the server takes it.
+    pub refused_bytes: std::cell::Cell<usize>,
     /// The lowest memory of the node that a write has seen since it has exceeded the ceiling.
     pub(super) lowest_above_ceiling: Option<u64>,
-    pub(super) large_script: Option<super::eviction::LargeScript>,
     /// The node-wide state of CLIENT PAUSE.
     pub pause: Arc<SharedPause>,
     /// The cached Lua scripts and function libraries.
@@ -164,8 +165,8 @@ impl Shard {
             budget: None,
             allowance: Allowance::default(),
             memory_ceiling: 0,
+            refused_bytes: Default::default(),
             lowest_above_ceiling: None,
-            large_script: None,
             pause: Arc::default(),
             scripts: Scripts::new(seed),
             subscriptions: Subscriptions::default(),

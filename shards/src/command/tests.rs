@@ -1,5 +1,6 @@
 //! In-process tests that send commands to one shard and check the replies.
 
+mod audit;
 mod changes;
 mod connections;
 mod definitions;

@@ -233,7 +233,7 @@ fn culprit_of(spec: &CommandSpec) -> Option<Culprit> {
 #[inline]
 pub(super) fn call_named(c: &mut Context<'_>) -> Result<(), CommandError> {
     let outer = c.shard.stats.running_command.replace(Some(c.spec.into()));
-    let done = (c.spec.handler)(c);
+    let done = super::working_memory::call_guarded(c);
     c.shard.stats.running_command.replace(outer);
     done
 }
@@ -241,7 +241,7 @@ pub(super) fn call_named(c: &mut Context<'_>) -> Result<(), CommandError> {
 /// Calls the handler for a part of a multi-shard operation, and names a slow one in stall reports.
 pub(super) fn call_part(c: &mut Context<'_>) -> Result<(), CommandError> {
     if !c.spec.flags.has(Flags::TIMED) {
-        return (c.spec.handler)(c);
+        return super::working_memory::call_guarded(c);
     }
 
     let began = c.node.monotonic();

@@ -176,7 +176,7 @@ impl ScriptOp {
     }
 
     fn reply(&mut self, mut reply: Reply) {
-        reply.flatten();
+        reply.flatten_if_room();
         if let Some(run) = &mut self.run {
             run.reply().append(reply);
         }

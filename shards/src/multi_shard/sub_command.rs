@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use base::room::{self, Need};
 use store::journal::TransferSource;
 use store::pace;
 use store::rdb::Dialect;
@@ -245,6 +246,9 @@ impl SubCommand {
                 TransferMode::Take,
                 now,
             )),
+            Work::Take { key, hand_over: false } if !has_room_to_copy(shard, db, &key, now) => {
+                SubReply::Taken(Err(OutOfMemory))
+            }
             Work::Take { key, hand_over: false } => {
                 match shard.store.copy_out(db, shard.hasher().key(&key), now) {
                     Ok(Copied::InSteps(copy)) => return Started::Copying(Box::new(copy)),
@@ -282,6 +286,13 @@ impl SubCommand {
     }
 }
 
+/// Whether the node has room for a second copy of a key.
+fn has_room_to_copy(shard: &Shard, db: DbId, key: &[u8], now: Now) -> bool {
+    let entry = shard.store.peek_entry(db, shard.hasher().key(key), now);
+
+    entry.is_none_or(|it| it.bytes < room::STEP_BYTES || room::has(Need::Work, it.bytes))
+}
+
 /// Stores the entry of a RENAME, MOVE or COPY that another shard has sent.
 fn put_key(
     shard: &mut Shard,
@@ -297,10 +308,12 @@ fn put_key(
 
     // This shard may have finished its part of a snapshot before the source's shard, so the whole
     // value is journaled until all have.
-    let put = if shard.persistence.is_busy() {
+    let put = if !shard.persistence.is_busy() {
+        shard.store.put_transferred(source, (session.db, key), entry, now)
+    } else if shard.store.has_room_to_journal(&entry) {
         shard.store.put_lifted(session.db, key, entry, now)
     } else {
-        shard.store.put_transferred(source, (session.db, key), entry, now)
+        Err(Box::new(entry))
     };
 
     let event = if is_kept { "copy_to" } else { "rename_to" };

@@ -269,7 +269,7 @@ impl FromThread<'_> {
     pub fn reply(self, reply: SendReply) -> Reply {
         let borrow = |(at, lent)| (at, Blob::imported(lent, self.releases));
         let blobs = reply.blobs.into_iter().map(borrow).collect();
-        Reply { bytes: reply.bytes, blobs, protocol: reply.protocol }
+        Reply { bytes: reply.bytes, blobs, ..Reply::new(reply.protocol) }
     }
 
     /// Converts a sub-command's result back from the `Send` form in which it came from another

@@ -17,7 +17,7 @@ use super::convert::{count_error, push_reply, write_value};
 use super::engine::{Event, current, pause, suspend};
 use super::{sha1, steps};
 use crate::command::lookup;
-use crate::reply::Protocol;
+use crate::reply::{Guard, Mark, Protocol};
 
 /// Number of Lua instructions after which a script yields to the event loop: about 50 us.
 const INSTRUCTIONS: c_int = 10_000;
@@ -582,10 +582,17 @@ pub(super) unsafe extern "C-unwind" fn run(lua: *mut lua_State) -> c_int {
         ffi::lua_sethook(lua, None, 0, 0);
         (*current()).reply.clear();
         (*current()).reply.protocol = (*current()).client_protocol;
+        (*current()).reply.begin_guard(Guard::Lenient);
         if failed {
             write_error(lua)
         } else {
             write_value(lua)
+        }
+
+        // The client's reply is a copy. The error is not `-OOM`, since the script may have written.
+        let reply = &mut (*current()).reply;
+        if reply.end_guard(Guard::Off).is_err() || super::engine::lacks_room_for_copy(reply.len()) {
+            reply.replace_by_error(Mark::START, "ERR not enough memory for the script's result");
         }
         0
     }

@@ -11,8 +11,10 @@
 use std::ffi::c_void;
 use std::ptr;
 
+use base::room::{self, Need, STEP_BYTES};
 use mlua::{Lua, ffi, lua_State};
 
+use super::engine::{NO_MEMORY, current};
 use super::steps;
 
 /// Estimated cost of a call to the system's allocator.
@@ -23,6 +25,10 @@ const MAX_BLOCK_BYTES: usize = 320;
 const MAX_BYTES: usize = 256 << 10;
 /// Added to the address of the lists in the allocator's user data; see `lua_patches.h`.
 const CACHE_MARK: usize = 1;
+/// The credit of a state that runs no script.
+const UNLIMITED: isize = isize::MAX / 2;
+/// Size from which an allocation without room fails at once.
+const MIN_REFUSED_BYTES: usize = 4 << 10;
 
 /// The block cache of one Lua state. The state uses the cache until the cache is dropped.
 pub(super) struct BlockCache {
@@ -42,6 +48,11 @@ struct FreeLists {
     /// The first free block of each size, or null.
     heads: [*mut c_void; MAX_BLOCK_BYTES + 1],
     bytes: usize,
+    /// The bytes that the running script may still allocate before it asks for room. Freed bytes are
+    /// added.
+    credit: isize,
+    /// The sum of the credits that the running script has got.
+    granted: usize,
 }
 
 impl BlockCache {
@@ -53,10 +64,27 @@ impl BlockCache {
         // SAFETY: the state is open.
         let inner = unsafe { ffi::lua_getallocf(state, &mut inner_data) };
         let heads = [ptr::null_mut(); MAX_BLOCK_BYTES + 1];
-        let lists = Box::into_raw(Box::new(FreeLists { inner, inner_data, heads, bytes: 0 }));
+        let lists = FreeLists { inner, inner_data, heads, bytes: 0, credit: UNLIMITED, granted: 0 };
+        let lists = Box::into_raw(Box::new(lists));
         // SAFETY: the lists outlive their use, and either allocator can free the other's blocks.
         unsafe { ffi::lua_setallocf(state, allocate, lists.byte_add(CACHE_MARK).cast()) };
         Ok(Self { _lua: lua.clone(), state, lists })
+    }
+
+    /// Runs a script, whose allocations ask for room.
+    pub(super) fn metered<T>(&self, script: impl FnOnce() -> T) -> T {
+        let set_credit = |credit| {
+            // SAFETY: only this thread uses the lists, and no allocation is in progress.
+            unsafe {
+                (*self.lists).credit = credit;
+                (*self.lists).granted = 0;
+            }
+        };
+
+        set_credit(STEP_BYTES as isize);
+        let result = script();
+        set_credit(UNLIMITED);
+        result
     }
 }
 
@@ -72,6 +100,30 @@ impl Drop for BlockCache {
 }
 
 impl FreeLists {
+    /// Asks for room for an allocation of `bytes`, which has used up the credit. A script that has
+    /// added less than a unit always gets it.
+    #[cold]
+    fn renew_credit(&mut self, bytes: usize) -> bool {
+        let wanted = self.credit.unsigned_abs().saturating_add(STEP_BYTES);
+        let total = self.granted.saturating_add(wanted);
+
+        if !room::has(Need::Work, wanted) && total > room::unit() {
+            if bytes >= MIN_REFUSED_BYTES {
+                self.credit += bytes as isize;
+                return false;
+            }
+            // mlua relies on small allocations of its own, so the script ends at its next pause.
+            // SAFETY: only a running script has a limited credit, and its host is suspended.
+            if let Some(exchange) = unsafe { current().as_mut() } {
+                exchange.killed = Some(NO_MEMORY);
+            }
+        }
+
+        self.granted = total;
+        self.credit = STEP_BYTES as isize;
+        true
+    }
+
     /// Returns all cached blocks to mlua's allocator.
     #[cold]
     fn release_all(&mut self) {
@@ -137,6 +189,11 @@ unsafe extern "C" fn allocate_uncached(
     }
     // For the collector, which frees any number of blocks at once.
     steps::yield_in_core(ALLOCATION_STEPS);
+
+    lists.credit = lists.credit.wrapping_add(old.wrapping_sub(new) as isize);
+    if lists.credit < 0 && new > old && !lists.renew_credit(new - old) {
+        return ptr::null_mut();
+    }
 
     // SAFETY: all blocks come from `inner`, and Lua passes their true sizes.
     unsafe {

@@ -21,6 +21,7 @@ use std::cell::Cell;
 use std::ptr;
 use std::sync::Arc;
 
+use base::room::{self, Need};
 use corosensei::stack::DefaultStack;
 use corosensei::{Coroutine, CoroutineResult, Yielder};
 
@@ -120,13 +121,24 @@ pub(super) struct Exchange {
     pub(super) filter: FilterExchange,
 }
 
+/// The error of a script for which the node has no more memory. Lua has the same for its own limit.
+pub(super) const NO_MEMORY: &str = "not enough memory";
+
 /// Maximum command errors recorded per script, which may loop on a failing call for minutes.
 const MAX_ERRORS: usize = 10_000;
 
 /// Whether a library function must not build a string of `bytes`.
 #[inline]
 pub(super) fn is_too_large(bytes: usize) -> bool {
-    filter::exceeds_memory(bytes) || bytes > MAX_RESULT_BYTES
+    filter::exceeds_memory(bytes) || bytes > MAX_RESULT_BYTES || lacks_room_for_copy(bytes)
+}
+
+/// Whether the node cannot hold a second copy of a script's buffer of `bytes`.
+#[inline]
+pub(super) fn lacks_room_for_copy(bytes: usize) -> bool {
+    const MIN_BYTES: usize = 1 << 20;
+
+    bytes >= MIN_BYTES && !room::has(Need::Work, bytes) && bytes > room::unit()
 }
 
 impl Exchange {
@@ -215,7 +227,7 @@ impl std::fmt::Debug for Engine {
     }
 }
 
-const NO_MEMORY: CommandError = CommandError::Text("OOM there is no memory to run a script");
+const NO_STACK: CommandError = CommandError::Text("OOM there is no memory to run a script");
 
 impl Engine {
     /// Creates a Lua state. `seed` seeds `math.random`.
@@ -228,7 +240,7 @@ impl Engine {
         seed: u64,
         body: impl FnOnce() + 'static,
     ) -> Result<Self, CommandError> {
-        let stack = DefaultStack::new(STACK_BYTES).map_err(|_| NO_MEMORY)?;
+        let stack = DefaultStack::new(STACK_BYTES).map_err(|_| NO_STACK)?;
         let exchange = Box::into_raw(Box::new(Exchange {
             yielder: ptr::null(),
             request: Request::Load,
@@ -260,7 +272,7 @@ impl Engine {
         });
         let mut new = Self { stack, exchange, idle: true };
         new.resume();
-        if new.stack.done() { Err(NO_MEMORY) } else { Ok(new) }
+        if new.stack.done() { Err(NO_STACK) } else { Ok(new) }
     }
 
     /// The state shared with the script.

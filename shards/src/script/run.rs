@@ -9,11 +9,12 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use base::room;
 use store::number;
 
-use super::engine::{Engine, Event, SLICE_NS};
+use super::engine::{Engine, Event, NO_MEMORY, SLICE_NS};
 use super::text::{Script, ScriptFlags};
-use super::{Caller, Pool, Sha};
+use super::{Caller, Pool};
 use crate::command::{
     Args, CommandError, CommandSpec, Flags, OwnedArgs, lookup, resolve, unknown_subcommand,
 };
@@ -105,9 +106,15 @@ pub struct ScriptRun {
     pub(crate) counts_errors: bool,
     /// The script's client, if ACL rules restrict it or MONITOR or tracking observes its commands.
     pub(crate) caller: Option<Caller>,
-    /// The bytes that the script has added to the keys, while the node has a ceiling.
-    pub(crate) added_bytes: u64,
+    /// The estimated memory of the script's writes so far, in the keys and the journal.
+    written_bytes: usize,
+    /// The number of write commands that the script has called.
+    writes: u32,
 }
+
+/// The memory of a write besides its arguments, and how often a write is in memory until the script ends.
+const WRITE_BYTES: usize = 64;
+const WRITE_COPIES: usize = 3;
 
 const KILLED: &str = "Script killed by user with SCRIPT KILL.";
 const FUNCTION_KILLED: &str = "Script killed by user with FUNCTION KILL.";
@@ -192,7 +199,8 @@ impl ScriptRun {
             has_called,
             counts_errors,
             caller: None,
-            added_bytes: 0,
+            written_bytes: 0,
+            writes: 0,
         })
     }
 
@@ -204,11 +212,6 @@ impl ScriptRun {
         self.pool.spare_args.replace(Some(args));
         self.pool.running.borrow_mut().push(self.control.clone());
         Ok(())
-    }
-
-    /// The script's SHA-1.
-    pub fn sha(&self) -> &Sha {
-        &self.script.sha
     }
 
     /// The script or function that runs.
@@ -239,14 +242,10 @@ impl ScriptRun {
             self.start_error = self.start(call).err();
         }
         if std::mem::take(&mut self.has_called)
-            && self.counts_errors
             && let Some(engine) = &mut self.engine
+            && engine.exchange().reply.bytes.starts_with(b"-")
         {
-            let exchange = engine.exchange();
-            if let Some(text) = exchange.reply.bytes.strip_prefix(b"-") {
-                let text = text.trim_ascii_end().to_vec();
-                exchange.note_error(text);
-            }
+            self.handle_failed_call();
         }
         loop {
             let Some(engine) = &mut self.engine else { return ScriptRequest::Done };
@@ -286,6 +285,27 @@ impl ScriptRun {
                     }
                 },
             }
+        }
+    }
+
+    #[cold]
+    fn handle_failed_call(&mut self) {
+        let Some(engine) = &mut self.engine else { return };
+        let exchange = engine.exchange();
+        let text = exchange.reply.bytes[1..].trim_ascii_end().to_vec();
+
+        // `-OOM` would tell the client that nothing has been written.
+        if text == CommandError::NO_ROOM.as_bytes() {
+            let call = exchange.call.as_args();
+            let is_write = lookup(call.at(0)).is_some_and(|spec| spec.flags.has(Flags::WRITE));
+            if self.writes > u32::from(is_write) {
+                exchange.reply.clear();
+                exchange.reply.error(format!("ERR {NO_MEMORY}").as_bytes());
+            }
+        }
+
+        if self.counts_errors {
+            exchange.note_error(text);
         }
     }
 
@@ -341,6 +361,16 @@ impl ScriptRun {
                 return Err(CommandError::OutOfMemory.text());
             }
         }
+        if spec.flags.has(Flags::DENYOOM) {
+            let bytes = WRITE_COPIES * (args.inline_bytes() + WRITE_BYTES);
+            self.written_bytes += bytes;
+
+            let is_large = self.written_bytes >= room::STEP_BYTES;
+            if is_large && !room::take(bytes) && self.written_bytes > room::unit() {
+                return Err(format!("ERR {NO_MEMORY}"));
+            }
+        }
+        self.writes = self.writes.saturating_add(writes.into());
         self.control.has_written.set(self.control.has_written.get() || writes);
         if let Some(caller) = &self.caller {
             caller.observe(spec, &args, self.db, &mut self.pool.events.borrow_mut());

@@ -22,6 +22,8 @@ use super::{FirstBytes, api, bits, json, msgpack, packing, patterns};
 const COMPILED_MAX: usize = 512;
 /// Lua heap size above which a full garbage collection runs after a script.
 const KEPT_BYTES: usize = 8 << 20;
+/// The same while the node is short of memory.
+const KEPT_IN_SHORTAGE_BYTES: usize = 2 << 20;
 
 /// Lua registry references that running scripts need.
 #[derive(Clone, Copy, Debug, Default)]
@@ -35,7 +37,7 @@ pub(super) struct Registered {
 /// A sandboxed Lua state and its cache of compiled scripts.
 pub(super) struct State {
     lua: Lua,
-    _blocks: BlockCache,
+    blocks: BlockCache,
     /// The Lua function through which scripts are run: it takes a compiled script, calls it, and
     /// encodes its result.
     runner: Function,
@@ -92,7 +94,7 @@ impl State {
         // SAFETY: a function that expects another one as its argument.
         let runner = unsafe { lua.create_c_function(api::run) }?;
         lua.set_memory_limit(DEFAULT_MEMORY_LIMIT)?;
-        let _blocks = BlockCache::install(&lua)?;
+        let blocks = BlockCache::install(&lua)?;
         let compiled = HashMap::default();
         let registered = Registered { globals, describe };
         // SAFETY: a function that expects another one and its arguments.
@@ -100,7 +102,7 @@ impl State {
         let libraries = HashMap::default();
         let state = Self {
             lua,
-            _blocks,
+            blocks,
             runner,
             environment,
             compiled,
@@ -178,15 +180,16 @@ impl State {
     /// there.
     pub(super) fn run(&mut self, script: &Script, max_memory: usize) -> Result<(), String> {
         let function = self.function(script)?;
-        let done =
-            self.lua.set_memory_limit(max_memory).and_then(|_| self.runner.call::<()>(function));
+        let call = || self.blocks.metered(|| self.runner.call::<()>(function));
+        let done = self.lua.set_memory_limit(max_memory).and_then(|_| call());
         done.map_err(|error| format!("ERR the script could not be run: {}", message(&error)))
     }
 
     /// Restores the memory limit after Lua code has run. Returns whether the heap was large, and
     /// has therefore been collected.
     pub(super) fn clean_up(&mut self) -> bool {
-        let is_large = self.lua.used_memory() > KEPT_BYTES;
+        let used = self.lua.used_memory();
+        let is_large = used > KEPT_BYTES || used > KEPT_IN_SHORTAGE_BYTES && base::room::is_short();
         if is_large {
             // The collector allocates when it shrinks the string table, so it runs without a limit.
             // Finalizers cannot fail it either, because scripts cannot define them.

@@ -94,6 +94,13 @@ pub fn reserve(out: &mut Vec<u8>, additional: usize) {
     }
 }
 
+/// The bytes that exist twice for a moment if `out` grows by `additional` and then [keeps room](keep_room).
+pub fn growth_copy(out: &Vec<u8>, additional: usize) -> usize {
+    let must_grow = out.capacity() - out.len() < additional + ROOM_BYTES;
+
+    if must_grow && out.len() < PIECEWISE_GROWTH_SIZES.end { out.len() } else { 0 }
+}
+
 /// Grows a long buffer that is nearly full, so that the next short appends need not.
 #[inline(always)]
 pub fn keep_room(out: &mut Vec<u8>) {

@@ -1,36 +1,41 @@
-//! The thread that watches the node's memory, and limits its consumers before the kernel would kill it.
+//! The node's memory: the measure of its room, and a thread that sets ceilings and trims the heap.
 
 mod policy;
+mod source;
 
 use std::io;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use base::room::{AMPLE_BYTES, Need, Room};
 use controlplane::stats::Usage;
 use dataplane::publish::Publisher;
-use dataplane::shard::ShardHandle;
-use driver::Waker;
-use host_info::memory::{MemoryGauge, MemoryReading};
+use dataplane::shard::{MemoryLimits, ShardHandle};
+use driver::net::buffer_limits;
+use driver::{Owner, Waker};
+use host_info::memory::MemoryReading;
 use jobs::{JobService, TASK_MEMORY};
 use shards::settings::Settings;
-use store::persistence::Persistence;
 
-use crate::node::startup::budgets::MemoryBudgets;
 use crate::node::startup::shard_threads::ShardThreads;
-use policy::{AMPLE_BYTES, Decision, Policy, Sample};
+use policy::{Policy, Sample};
+use source::RoomSource;
+pub(crate) use source::install_source;
 
 const INTERVAL: Duration = Duration::from_millis(100);
 /// The interval while the use changes fast, compared with the room that is left.
 const SHORT_INTERVAL: Duration = Duration::from_millis(10);
-/// The interval while gigabytes are free.
+/// The interval while gigabytes are free, and between two readings of the limits.
 const LONG_INTERVAL: Duration = Duration::from_secs(1);
 /// The thousandths of the limit from which the memory counts as nearly used up.
 const HIGH_MARK: u64 = 800;
-/// The thousandths from which free heap is returned, so that it counts as room again.
-const TRIM_MARK: u64 = 940;
-/// The shortest pause between two trims, and the pause as a multiple of a trim's duration.
+/// The thousandths from which a machine that other programs fill is reported.
+const CROWDED_MARK: u64 = 950;
+/// The usual pause between two trims. It is shorter if a unit has been freed, or the room is ending.
 const TRIM_PAUSE: Duration = Duration::from_secs(1);
-const PAUSE_PER_TRIM: u32 = 100;
+/// The shortest pause, as a multiple of a trim's duration.
+const PAUSE_PER_TRIM: u32 = 20;
 /// A little longer than `status` shows a refusal.
 const REPORT_TIME: Duration = Duration::from_secs(15);
 /// The memory of a busy HTTP connection, besides its unsent bytes.
@@ -63,19 +68,19 @@ impl MemoryMonitor {
     /// Starts the thread, unless `--memory-limit` is 0 or the memory cannot be measured.
     pub(crate) fn start(shards: &ShardThreads, jobs: Arc<JobService>) -> io::Result<Self> {
         let monitor = Self::default();
-        let Some(gauge) = MemoryBudgets::of_process().gauge() else { return Ok(monitor) };
+        let Some(source) = RoomSource::get() else { return Ok(monitor) };
+        source.shards.store(shards.handles.len() as u64, Relaxed);
 
         let watch = Watch {
-            gauge,
+            source,
             shards: shards.handles.clone(),
             wakers: shards.wakers.clone(),
             settings: shards.settings.clone(),
-            persistence: shards.snapshots.clone(),
             jobs,
             monitor: monitor.clone(),
             policy: Policy::default(),
-            decision: Decision::default(),
-            next_trim: Instant::now(),
+            limits: MemoryLimits::default(),
+            heap: Heap::new(),
         };
         std::thread::Builder::new().name("memory".into()).spawn(move || watch.run())?;
         Ok(monitor)
@@ -90,121 +95,204 @@ impl MemoryMonitor {
     }
 }
 
+/// What the consumers hold, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Holdings {
+    keys: u64,
+    pages: u64,
+    static_files: u64,
+    redis_clients: u64,
+    /// The most that the open HTTP connections can hold.
+    max_http: u64,
+}
+
+impl Holdings {
+    fn total(self) -> u64 {
+        self.keys + self.pages + self.static_files + self.redis_clients + self.max_http
+    }
+}
+
+/// The peaks since the latest trim. What has been freed since is still resident.
+struct Heap {
+    peak_pages: u64,
+    peak_total: u64,
+    trimmed_at: Instant,
+    min_pause: Duration,
+}
+
+impl Heap {
+    fn new() -> Self {
+        Self { peak_pages: 0, peak_total: 0, trimmed_at: Instant::now(), min_pause: Duration::ZERO }
+    }
+
+    /// Returns free heap while room is short, so that it counts as room again.
+    fn trim_if_due(&mut self, room: Room, held: Holdings) {
+        self.peak_pages = self.peak_pages.max(held.pages);
+        self.peak_total = self.peak_total.max(held.total());
+
+        let pause = if self.peak_total - held.total() >= room.unit {
+            Duration::ZERO
+        } else if room.above(Need::Buffer) < 0 {
+            INTERVAL
+        } else {
+            TRIM_PAUSE
+        };
+        if room.above(Need::Spare) >= 0 || self.trimmed_at.elapsed() < pause.max(self.min_pause) {
+            return;
+        }
+
+        let began = Instant::now();
+        dataplane::trim::trim_heap();
+        *self = Self {
+            peak_pages: held.pages,
+            peak_total: held.total(),
+            trimmed_at: Instant::now(),
+            min_pause: began.elapsed() * PAUSE_PER_TRIM,
+        };
+    }
+}
+
 struct Watch {
-    gauge: MemoryGauge,
+    source: &'static RoomSource,
     shards: Arc<[Arc<ShardHandle>]>,
     wakers: Vec<Waker>,
     settings: Publisher<Settings>,
-    persistence: Option<Arc<Persistence>>,
     jobs: Arc<JobService>,
     monitor: MemoryMonitor,
     policy: Policy,
-    /// The decision that is in force.
-    decision: Decision,
-    next_trim: Instant,
+    /// The limits that are in force.
+    limits: MemoryLimits,
+    heap: Heap,
 }
 
 impl Watch {
     fn run(mut self) {
         let mut previous_use = 0;
-        let mut sampled_at = Instant::now();
+        let mut previous_holdings = Holdings::default();
+        let mut limits_read_at = Instant::now();
 
         loop {
-            // Without a reading, the last limits must not stay for ever.
-            let Some(reading) = self.read() else {
-                self.publish(Decision::default(), 0);
-                std::thread::sleep(LONG_INTERVAL);
-                continue;
-            };
-
-            let elapsed = std::mem::replace(&mut sampled_at, Instant::now()).elapsed();
-            let sample = self.sample(reading, elapsed);
-            let decision = self.policy.decide(&sample);
-            self.publish(decision, sample.redis_clients);
-            self.report(reading);
-
-            if reading.used >= reading.mark(TRIM_MARK) && !decision.is_crowded {
-                self.trim();
+            if limits_read_at.elapsed() >= LONG_INTERVAL {
+                limits_read_at = Instant::now();
+                self.follow_limits();
             }
 
-            let change = reading.used.abs_diff(previous_use);
-            previous_use = reading.used;
-            std::thread::sleep(interval(reading, change));
+            let reading = self.source.measure();
+            let held = self.holdings();
+            let used = reading.map_or(0, |reading| reading.used);
+            self.source.has_mostly_keys.store(held.keys > used / 2, Relaxed);
+
+            let room = self.source.room();
+            match reading.zip(room) {
+                Some((reading, room)) => self.limit(reading, room, held),
+                None => self.lift_limits(),
+            }
+            if let Some(reading) = reading {
+                self.report(reading, held);
+            }
+
+            let change = used.abs_diff(std::mem::replace(&mut previous_use, used));
+            let is_active = held != std::mem::replace(&mut previous_holdings, held);
+            let interval = room.map_or(LONG_INTERVAL, |room| interval(room, change, is_active));
+            std::thread::sleep(interval);
         }
     }
 
-    fn read(&self) -> Option<MemoryReading> {
-        let reading = self.gauge.read()?;
-        let is_of_machine = !MemoryBudgets::of_process().has_own_limit();
+    fn follow_limits(&self) {
+        let gauge = &self.source.gauge;
+        gauge.follow_limits();
 
-        let is_high = reading.used >= reading.limit / 2;
-        let cache = if is_of_machine && is_high { zfs_cache_bytes().unwrap_or(0) } else { 0 };
-        Some(MemoryReading { used: reading.used.saturating_sub(cache), ..reading })
+        let cache = gauge.is_of_machine().then(zfs_cache_bytes).flatten();
+        self.source.reclaimable.store(cache.unwrap_or(0), Relaxed);
     }
 
     fn sum(&self, read: impl Fn(&ShardHandle) -> u64) -> u64 {
         self.shards.iter().map(|shard| read(shard)).sum()
     }
 
-    fn sample(&self, reading: MemoryReading, elapsed: Duration) -> Sample {
-        let max_http = self.sum(|shard| {
-            let http = &shard.protocols.http;
-            http.connections.get() * HTTP_CONNECTION_BYTES + http.pending.get()
-        });
-
-        // What grows while the keys load is theirs, even if visitors are already connected.
-        let is_loading = self.persistence.as_ref().is_some_and(|it| it.loading.get().is_some());
-
-        // The tasks are behind a lock of the scheduler.
-        let is_high = reading.used >= reading.mark(HIGH_MARK);
-        let tasks = if is_high { self.jobs.usage().task_memory } else { 0 };
-
-        Sample {
-            reading,
+    fn holdings(&self) -> Holdings {
+        Holdings {
             keys: self.sum(|shard| shard.key_bytes()),
-            unstored: self.sum(|shard| shard.unstored_bytes()),
-            limited_keys: self.sum(|shard| shard.limited_bytes.get()),
-            caches: self.shards[0].response_cache.usage().used_bytes
-                + self.sum(|shard| shard.protocols.http.static_file_memory.get()),
-            elapsed,
-            tasks,
+            pages: self.shards[0].response_cache.usage().used_bytes,
+            static_files: self.sum(|shard| shard.protocols.http.static_file_memory.get()),
             redis_clients: ShardHandle::redis_client_bytes(&self.shards),
-            max_http: if is_loading { 0 } else { max_http },
+            max_http: self.sum(|shard| {
+                let http = &shard.protocols.http;
+                http.connections.get() * HTTP_CONNECTION_BYTES + http.pending.get()
+            }),
         }
     }
 
-    fn publish(&mut self, decision: Decision, client_bytes: u64) {
-        let old = std::mem::replace(&mut self.decision, decision).limits;
-        let new = decision.limits;
-        self.shards[0].memory_pressure.set(new);
-        TASK_MEMORY.set_exhausted(decision.refuses_tasks);
+    fn open_sockets(&self) -> u64 {
+        let clients = [Owner::Resp, Owner::Http, Owner::Tcp];
+        let clients: u64 = clients.iter().map(|it| self.shards[0].clients.of(*it).len()).sum();
 
-        if must_wake(old.redis_clients, new.redis_clients, client_bytes, self.shards.len()) {
+        clients
+            + self.sum(|it| it.protocols.http.upstreams.get() + it.protocols.tcp.upstreams.get())
+    }
+
+    fn limit(&mut self, reading: MemoryReading, room: Room, held: Holdings) {
+        let sample = Sample {
+            room,
+            foreign: reading.foreign(),
+            keys: held.keys,
+            limited_keys: self.sum(|shard| shard.limited_bytes.get()),
+            caches: (held.pages + held.static_files).saturating_sub(room.unit),
+            redis_clients: held.redis_clients,
+            wanted: self.shards[0].memory_pressure.take_wanted_room(),
+        };
+        let limits = self.policy.decide(&sample);
+        let old = std::mem::replace(&mut self.limits, limits);
+        self.shards[0].memory_pressure.set(limits);
+        TASK_MEMORY
+            .set_room((room.free < AMPLE_BYTES).then(|| room.above(Need::Write).max(0) as u64));
+
+        let page_ceiling = room.cache_limit(self.heap.peak_pages.max(held.pages));
+        self.shards[0].response_cache.set_ceiling(page_ceiling as usize);
+
+        let socket_room = self.source.gauge.counts_sockets().then_some(room.free / 2);
+        buffer_limits::set_room(socket_room, self.open_sockets());
+
+        let shards = self.shards.len();
+        if sample.wanted > 0
+            || held.pages > page_ceiling
+            || must_wake(old.redis_clients, limits.redis_clients, held.redis_clients, shards)
+        {
             self.wakers.iter().for_each(Waker::wake);
         }
+        self.heap.trim_if_due(room, held);
     }
 
-    fn report(&self, reading: MemoryReading) {
-        let ceiling = self.decision.limits.key_ceiling;
+    fn lift_limits(&mut self) {
+        self.limits = MemoryLimits::default();
+        self.policy = Policy::default();
+
+        self.shards[0].memory_pressure.set(self.limits);
+        self.shards[0].response_cache.set_ceiling(usize::MAX);
+        TASK_MEMORY.set_room(None);
+        buffer_limits::set_room(None, 0);
+    }
+
+    fn report(&self, reading: MemoryReading, held: Holdings) {
+        let ceiling = self.shards[0].memory_pressure.key_ceiling();
         let maxmemory = self.settings.subscribe().get().maxmemory;
         let is_lowest_limit = ceiling > 0 && (maxmemory == 0 || ceiling < maxmemory);
+        let is_high = reading.used >= reading.mark(HIGH_MARK);
+
         let usage = Usage { used_bytes: reading.used, limit_bytes: reading.limit };
+        let is_crowded =
+            reading.used >= reading.mark(CROWDED_MARK) && reading.foreign() > reading.used / 2;
+
+        // The tasks are behind a lock of the scheduler.
+        let tasks = if is_high && held.max_http > 0 { self.jobs.usage().task_memory } else { 0 };
+        let others = held.total() - held.max_http + tasks;
 
         let mut report = self.monitor.lock();
         report.own_bytes = Some(reading.own);
-        report.http_bytes = self.decision.http_bytes;
-        report.crowded = self.decision.is_crowded.then_some(usage);
-        if is_lowest_limit && reading.used >= reading.mark(HIGH_MARK) {
+        report.http_bytes = held.max_http.min(reading.own.saturating_sub(others));
+        report.crowded = is_crowded.then_some(usage);
+        if is_lowest_limit && (is_high || held.keys >= ceiling / 10 * 9) {
             report.keys_limited_at = Some(Instant::now());
-        }
-    }
-
-    fn trim(&mut self) {
-        let began = Instant::now();
-
-        if began >= self.next_trim {
-            dataplane::trim::trim_heap();
-            self.next_trim = Instant::now() + TRIM_PAUSE.max(began.elapsed() * PAUSE_PER_TRIM);
         }
     }
 }
@@ -229,12 +317,12 @@ fn zfs_cache_bytes() -> Option<u64> {
 }
 
 /// The time until the next sample, after one whose use differs by `change` from the one before.
-fn interval(reading: MemoryReading, change: u64) -> Duration {
-    let room = reading.mark(TRIM_MARK).saturating_sub(reading.used);
+fn interval(room: Room, change: u64, is_active: bool) -> Duration {
+    let spare = room.above(Need::Spare).max(0) as u64;
 
-    if room > 2 * AMPLE_BYTES {
+    if spare > 2 * AMPLE_BYTES {
         LONG_INTERVAL
-    } else if change > (room / 32).max(reading.mark(1)) {
+    } else if change > (spare / 32).max(room.unit / 8) || spare == 0 && is_active {
         SHORT_INTERVAL
     } else {
         INTERVAL

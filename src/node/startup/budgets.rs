@@ -57,6 +57,9 @@ impl MemoryBudgets {
         let budgets = BUDGETS.get_or_init(|| Self { flag, ..Self::within(limits.min()) });
 
         jobs::TASK_MEMORY.set_share(budgets.tasks.unwrap_or(u64::MAX));
+        if let Some(gauge) = budgets.gauge() {
+            crate::node::memory::install_source(gauge);
+        }
     }
 
     /// The budgets of this node, or else those for the container in which this process has started.
@@ -91,13 +94,11 @@ impl MemoryBudgets {
     }
 
     /// Measures the memory against [`Self::process_limit`]. `None` with `--memory-limit 0`.
-    pub(crate) fn gauge(&self) -> Option<MemoryGauge> {
+    fn gauge(&self) -> Option<MemoryGauge> {
         match self.flag {
             Some(0) => None,
             Some(limit) => MemoryGauge::of_process(limit),
-            None => jobs::memory_group()
-                .and_then(|group| MemoryGauge::of_group(&group))
-                .or_else(MemoryGauge::of_machine),
+            None => MemoryGauge::of_groups(jobs::memory_groups()),
         }
     }
 }

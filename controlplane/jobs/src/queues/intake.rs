@@ -31,6 +31,7 @@ impl From<RequestError> for TaskRejection {
             RequestError::Task(
                 TaskError::JobFull { .. }
                 | TaskError::TableFull { .. }
+                | TaskError::MemberOutOfMemory { .. }
                 | TaskError::OutOfMemory
                 | TaskError::OutOfDisk { .. },
             ) => Self::Full,

@@ -168,6 +168,7 @@ pub struct Scheduler {
     pub(crate) disk_room: DiskRoom,
     /// The result that a worker has just reported, while it is processed.
     reported: Option<Reported>,
+    pub(crate) memory_limits: crate::tasks::memory::MemberLimits,
     /// The highest ID of a webhook notification that was delivered or abandoned.
     last_notification: u64,
     watched: Watched,
@@ -267,6 +268,7 @@ impl Scheduler {
             queue_alerts: QueueAlerts::default(),
             disk_room: DiskRoom::default(),
             reported: None,
+            memory_limits: Default::default(),
             last_notification: 0,
             watched: Watched::default(),
             pending_pauses: PendingPauses::default(),

@@ -1,21 +1,29 @@
 //! The memory that the node grants to tasks. It belongs to the process, not to one scheduler, so it
 //! outlasts each change of the leader.
 
+use std::collections::BTreeMap;
 use std::sync::Mutex;
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::time::{Duration, Instant};
 
 use documents::schedule::JobName;
 
+use super::{TaskError, Usage};
 use crate::job_state::lock;
+use crate::state::WorkerId;
 
 /// The approximate memory of a task besides its data.
 pub(crate) const RECORD_BYTES: usize = 128;
+/// Tasks may grow by the room divided by this: half of it, at twice their size because of the log.
+const ROOM_DIVISOR: u64 = 4;
+/// How long a member's limit holds without a heartbeat, so that a node that is gone refuses nothing.
+const LIMIT_LIFETIME: Duration = Duration::from_secs(10);
 
 /// The node's limits for new tasks.
 pub static TASK_MEMORY: TaskMemory = TaskMemory {
     share: AtomicU64::new(u64::MAX),
-    is_exhausted: AtomicBool::new(false),
+    room: AtomicU64::new(u64::MAX),
     refusals: AtomicU64::new(0),
     largest_job: Mutex::new(None),
 };
@@ -24,7 +32,8 @@ pub static TASK_MEMORY: TaskMemory = TaskMemory {
 #[derive(Debug)]
 pub struct TaskMemory {
     share: AtomicU64,
-    is_exhausted: AtomicBool,
+    /// The bytes that the node has left for data that stays; `u64::MAX` while they are ample.
+    room: AtomicU64,
     refusals: AtomicU64,
     /// The job that held the most at the latest refusal.
     largest_job: Mutex<Option<JobName>>,
@@ -36,17 +45,20 @@ impl TaskMemory {
         self.share.store(bytes, Relaxed);
     }
 
-    /// Starts or stops refusing all new tasks.
-    pub fn set_exhausted(&self, is_exhausted: bool) {
-        self.is_exhausted.store(is_exhausted, Relaxed);
+    /// Sets the bytes that the node has left for data that stays. `None` while they are ample.
+    pub fn set_room(&self, bytes: Option<u64>) {
+        self.room.store(bytes.unwrap_or(u64::MAX), Relaxed);
     }
 
     pub(super) fn share(&self) -> u64 {
         self.share.load(Relaxed)
     }
 
-    pub(super) fn is_exhausted(&self) -> bool {
-        self.is_exhausted.load(Relaxed)
+    /// The memory by which all tasks may grow on this node. `None` while its room is ample.
+    pub(crate) fn offer(&self) -> Option<u64> {
+        let room = self.room.load(Relaxed);
+
+        (room != u64::MAX).then_some(room / ROOM_DIVISOR)
     }
 
     pub(super) fn count_refusal(&self, largest_job: Option<&JobName>) {
@@ -60,5 +72,36 @@ impl TaskMemory {
 
     pub(crate) fn largest_job(&self) -> Option<JobName> {
         lock(&self.largest_job).clone()
+    }
+}
+
+/// The memory up to which all tasks may grow on each other member, with the time of its arrival.
+#[derive(Debug, Default)]
+pub(crate) struct MemberLimits(BTreeMap<WorkerId, (u64, Instant)>);
+
+impl MemberLimits {
+    pub(crate) fn set(&mut self, node: WorkerId, bytes: Option<u64>) {
+        match bytes {
+            Some(bytes) => self.0.insert(node, (bytes, Instant::now())),
+            None => self.0.remove(&node),
+        };
+    }
+
+    /// Checks that tasks which take `used` may grow by `added` on each member.
+    pub(crate) fn admit(
+        &mut self,
+        used: Usage,
+        added: Usage,
+        job: &JobName,
+    ) -> Result<(), TaskError> {
+        self.0.retain(|_, (_, arrival)| arrival.elapsed() < LIMIT_LIFETIME);
+
+        let needed = (used.memory() + added.memory()) as u64;
+        let Some((&node, _)) = self.0.iter().find(|(_, (limit, _))| needed > *limit) else {
+            return Ok(());
+        };
+
+        TASK_MEMORY.count_refusal(Some(job));
+        Err(TaskError::MemberOutOfMemory { node, used })
     }
 }

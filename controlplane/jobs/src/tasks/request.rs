@@ -133,6 +133,8 @@ pub enum TaskError {
     TableFull { used: Usage, max: Usage },
     #[error("the scheduler's node has no memory left; `corelane status --budgets` shows its use")]
     OutOfMemory,
+    #[error("the memory of {node} has no room beyond {used}; each node stores all tasks")]
+    MemberOutOfMemory { node: WorkerId, used: Usage },
     #[error(
         "the disk of {node} has no room beyond {used}; `corelane status --budgets` shows its use"
     )]
@@ -156,6 +158,7 @@ impl TaskError {
             Self::Invalid(..) => 400,
             Self::JobFull { .. }
             | Self::TableFull { .. }
+            | Self::MemberOutOfMemory { .. }
             | Self::OutOfMemory
             | Self::OutOfDisk { .. } => 429,
         }
@@ -377,7 +380,7 @@ impl Admission {
 
         match () {
             () if rows.is_empty() => Ok(Self { runs, rows: None, added }),
-            () if TASK_MEMORY.is_exhausted() => {
+            () if TASK_MEMORY.offer().is_some_and(|offer| added.memory() as u64 > offer) => {
                 count_refusal();
                 Err(TaskError::OutOfMemory)
             }

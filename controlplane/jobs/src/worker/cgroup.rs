@@ -122,13 +122,18 @@ pub fn memory_limit() -> Option<u64> {
 
 /// The directory of the control group that has the [`memory_limit`], if that is below the memory of
 /// the machine.
-#[must_use]
-pub fn memory_group() -> Option<PathBuf> {
+fn memory_group() -> Option<PathBuf> {
     let limits = memory_limits(&read("/proc/self/cgroup"), &read("/proc/self/mounts"));
 
     // Of equal limits, the outer group reaches its own first.
     let (limit, file) = limits.into_iter().rev().min_by_key(|(limit, _)| *limit)?;
     file.parent().filter(|_| limit < host_info::total_memory()).map(Path::to_owned)
+}
+
+/// The directories of this process's control group and of its ancestors, the innermost first.
+#[must_use]
+pub fn memory_groups() -> Vec<PathBuf> {
+    groups_of(&read("/proc/self/cgroup"), &read("/proc/self/mounts"))
 }
 
 /// The number of processes that the OOM killer has ended in the [`memory_group`].
@@ -160,16 +165,18 @@ fn lowest_memory_limit(own: &str, mounts: &str) -> Option<u64> {
     memory_limits(own, mounts).into_iter().map(|(limit, _)| limit).min()
 }
 
+fn groups_of(own: &str, mounts: &str) -> Vec<PathBuf> {
+    let separate = separate_parent("memory", own, mounts).unwrap_or_default();
+    let separate = separate.ancestors().filter(|group| group.is_absolute());
+
+    unified_parents(own, mounts).into_iter().chain(separate.map(Path::to_owned)).collect()
+}
+
 /// Each memory limit of a process with its file, the innermost first.
 fn memory_limits(own: &str, mounts: &str) -> Vec<(u64, PathBuf)> {
-    let unified = unified_parents(own, mounts).into_iter().map(|group| group.join("memory.max"));
-    let separate = separate_parent("memory", own, mounts).unwrap_or_default();
-    let separate = separate
-        .ancestors()
-        .filter(|group| group.is_absolute())
-        .map(|group| group.join("memory.limit_in_bytes"));
-    unified
-        .chain(separate)
+    groups_of(own, mounts)
+        .into_iter()
+        .flat_map(|group| host_info::memory::LIMIT_FILES.map(|name| group.join(name)))
         .filter_map(|file| Some((read(&file).trim().parse().ok()?, file)))
         .collect()
 }

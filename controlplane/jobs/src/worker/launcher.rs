@@ -31,6 +31,8 @@ pub struct Preparation {
 #[must_use]
 pub fn become_command(preparation: &Preparation, argv: &[String]) -> io::Error {
     oom_score::raise_own();
+    // The node has turned huge pages off for itself.
+    let _ = rustix::thread::disable_transparent_huge_pages(false);
 
     for dir in &preparation.enter {
         if let Err(error) = cgroup::enter(dir) {

@@ -56,7 +56,7 @@ pub(super) use self::workspaces::Workspaces;
 use super::protocol::{Assignment, AttemptResult, Order, OutputChunk, Poll, ProtocolError};
 use super::state::{Ending, FencingToken, KEPT_CHECKS, RunId};
 pub use account::refused_user;
-pub use cgroup::{memory_group, memory_limit};
+pub use cgroup::{memory_groups, memory_limit};
 pub use container::find_container_engine;
 pub use launcher::{LAUNCH, Preparation, become_command};
 pub use net::http_client::Trusted;

@@ -100,8 +100,7 @@ impl Drop for Watched<'_> {
 impl CommandWatch {
     /// Creates a watch of the container's memory, or else of the machine's.
     pub(crate) fn new() -> Self {
-        let of_group = cgroup::memory_group().and_then(|group| MemoryGauge::of_group(&group));
-        Self { gauge: of_group.or_else(MemoryGauge::of_machine), ..Self::default() }
+        Self { gauge: MemoryGauge::of_groups(cgroup::memory_groups()), ..Self::default() }
     }
 
     pub(crate) fn resident_bytes(&self) -> u64 {

@@ -1,12 +1,17 @@
-//! Takes a replica out of replication before the primary's keys exhaust its node's memory.
+//! Keeps the primary's keys within the memory of its replicas.
 //!
-//! A replica cannot refuse single writes. So it drops its copy, which leaves the memory to the node's
-//! other systems, and reports a fault until the keys fit.
+//! A replica cannot refuse single writes. So the roomiest one bounds the primary's keys, and one
+//! that is smaller drops its copy, and reports a fault until the keys fit.
 
+use std::sync::Arc;
+
+use replication::{NodeRoom, Role};
+use shards::command::STARTUP_BYTES;
+use shards::room::{self, Need, Room, STEP_BYTES};
 use shards::time::Nanos;
 
 use super::session::Session;
-use crate::shard::MemoryPressure;
+use crate::shard::CacheHandle;
 
 /// The problem that a replica reports after it has dropped its copy.
 pub const LACKS_MEMORY: &str = "it has too little memory for a copy of the keys";
@@ -16,6 +21,7 @@ const RETRY_DELAY: Nanos = Nanos(60 * Nanos::SECOND.0);
 #[derive(Debug, Default)]
 pub(super) struct MemoryGuard {
     dropped: Option<DroppedCopy>,
+    previous_keys: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -32,34 +38,121 @@ impl DroppedCopy {
     }
 }
 
+/// The state of a replica whose node is short of room.
+#[derive(Clone, Copy, Debug)]
+struct Shortage {
+    /// The room without the memory of other processes. A copy is too valuable to drop for them.
+    room: Room,
+    keys: u64,
+    are_keys_growing: bool,
+    ceiling: u64,
+    is_in_sync: bool,
+    /// The ceiling of the roomiest other replica.
+    other_ceiling: Option<u64>,
+}
+
+impl Shortage {
+    fn must_drop_copy(self) -> bool {
+        let Self { room, keys, ceiling, .. } = self;
+        let is_spare = self.other_ceiling.is_some_and(|other| other > ceiling + room.unit);
+
+        if !self.is_in_sync {
+            self.are_keys_growing && room.above(Need::Work) < 0
+        } else if is_spare {
+            keys > ceiling + room.unit / 2 && room.above(Need::Write) < 0
+        } else {
+            // The primary refuses growth, unless it is of an older release.
+            self.are_keys_growing && room.free < room.unit
+        }
+    }
+}
+
+/// The part of a ceiling that the shards take without any key.
+fn startup_bytes(node: &[Arc<CacheHandle>]) -> u64 {
+    (node.len() * STARTUP_BYTES) as u64
+}
+
+/// The room that this node reports to the others.
+pub(super) fn own_room(node: &[Arc<CacheHandle>]) -> Option<NodeRoom> {
+    let ceiling = node[0].memory_pressure.own_key_ceiling()?;
+    let free = room::current()?.above(Need::Work).max(0) as u64;
+
+    Some(NodeRoom { key_ceiling: ceiling.saturating_sub(startup_bytes(node)), free })
+}
+
 impl MemoryGuard {
-    pub(super) fn check(&mut self, session: &mut Session, pressure: &MemoryPressure, now: Nanos) {
-        if self.dropped.is_none() && !pressure.is_replica_full() {
-            return;
-        }
-        let Some(primary_bytes) = session.replicator.primary_bytes() else { return };
-        let capacity = pressure.key_capacity().unwrap_or(u64::MAX);
+    pub(super) fn check(&mut self, session: &mut Session, node: &[Arc<CacheHandle>], now: Nanos) {
+        let pressure = &node[0].memory_pressure;
+        let replicator = &mut session.replicator;
+        let is_primary = replicator.role() == Role::Primary;
 
-        match self.dropped {
-            Some(dropped) if dropped.may_resync(primary_bytes, capacity, now) => {
+        let bound = is_primary.then(|| replicator.roomiest_replica()).flatten();
+        let bound = bound.and_then(|ceiling| ceiling.checked_add(startup_bytes(node)));
+        pressure.set_replica_ceiling(bound);
+
+        let primary_bytes = replicator.primary_bytes();
+        if let Some(dropped) = self.dropped {
+            let capacity = pressure.key_capacity().unwrap_or(u64::MAX);
+            let fits = primary_bytes.is_some_and(|bytes| dropped.may_resync(bytes, capacity, now));
+            if fits || is_primary {
                 self.dropped = None;
-                return;
             }
-            Some(_) => {}
-            None if session.replicator.drop_copy() => {
-                tracing::warn!("this replica's memory is used up; it drops its copy of the keys");
-                self.dropped = Some(DroppedCopy { at: now, primary_bytes });
-            }
-            None => return,
+        } else if let Some(primary_bytes) = primary_bytes
+            && self.shortage(session, node).is_some_and(Shortage::must_drop_copy)
+            && session.replicator.drop_copy()
+        {
+            tracing::warn!("this replica's memory is used up; it drops its copy of the keys");
+            self.dropped = Some(DroppedCopy { at: now, primary_bytes });
         }
 
-        session.report_fault(LACKS_MEMORY.into(), now);
+        if self.dropped.is_some() && primary_bytes.is_some() {
+            session.report_fault(LACKS_MEMORY.into(), now);
+        }
+    }
+
+    fn shortage(&mut self, session: &Session, node: &[Arc<CacheHandle>]) -> Option<Shortage> {
+        let pressure = &node[0].memory_pressure;
+        let ceiling = pressure.own_key_ceiling()?.saturating_sub(startup_bytes(node));
+        let keys = node.iter().map(|shard| shard.key_bytes()).sum();
+        let previous_keys = std::mem::replace(&mut self.previous_keys, keys);
+
+        let room = room::current().filter(|room| room.above(Need::Write) < 0)?;
+        // A lower ceiling makes the primary of a cache evict.
+        pressure.want_room(STEP_BYTES);
+
+        Some(Shortage {
+            room: Room { free: room.free + pressure.foreign_bytes(), ..room },
+            keys,
+            are_keys_growing: keys > previous_keys,
+            ceiling,
+            is_in_sync: session.replicator.is_in_sync(),
+            other_ceiling: session.replicator.roomiest_replica(),
+        })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_replica_that_is_clearly_smaller_than_another_drops_its_copy() {
+        let drops = |free, other_ceiling| {
+            let room = Room { free, unit: 10, has_mostly_keys: true };
+            let full = Shortage {
+                room,
+                keys: 920,
+                are_keys_growing: true,
+                ceiling: 900,
+                is_in_sync: true,
+                other_ceiling,
+            };
+            full.must_drop_copy()
+        };
+
+        assert_eq!([None, Some(905), Some(2_000)].map(|it| drops(25, it)), [false, false, true]);
+        assert!(drops(5, None), "the last resort");
+    }
 
     #[test]
     fn a_resync_waits_until_the_keys_fit() {

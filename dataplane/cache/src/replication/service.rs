@@ -318,7 +318,7 @@ impl Service {
         }
         self.place_keys(session, now.mono);
         if !self.node.placement.is_paused() {
-            self.memory_guard.check(session, &self.shards[0].memory_pressure, now.mono);
+            self.memory_guard.check(session, &self.shards, now.mono);
             self.receive(session, now);
         }
         if gathers && session.gathers_for(now.mono).is_none() {
@@ -333,6 +333,7 @@ impl Service {
             disk: self.node.disk.latency(),
             domain: self.domain,
             capacity: self.node.stores.capacity(self.key_capacity()),
+            room: super::memory_guard::own_room(&self.shards),
             backlog_size: self.settings.get().backlog_size,
             ..local
         };

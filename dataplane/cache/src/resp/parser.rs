@@ -12,7 +12,7 @@
 
 use std::fmt;
 
-use shards::command::Span;
+use shards::command::{DISCARDED_REQUEST, Span};
 
 use super::inline;
 
@@ -148,6 +148,8 @@ enum State {
     Count(u32),
     /// Expecting `len` bytes of an argument, followed by `left` more arguments.
     Bulk { len: u32, left: u32 },
+    /// Discarding `bytes` of an argument with its CRLF, and then `left` more arguments.
+    Skip { bytes: u64, left: u32 },
     /// A large argument was not terminated by CRLF.
     Broken,
 }
@@ -199,6 +201,25 @@ impl Parser {
             self.state = if has_crlf { State::Count(left) } else { State::Broken };
         }
         self.at = at;
+    }
+
+    /// Gives up the incomplete request, which then yields [`DISCARDED_REQUEST`]. The caller has
+    /// received `taken` bytes of a [`Step::Large`] separately. Returns `false` if there is no such request.
+    pub fn discard(&mut self, taken: usize) -> bool {
+        self.state = match self.state {
+            State::Count(left) => State::Skip { bytes: 0, left },
+            State::Bulk { len, left } => {
+                State::Skip { bytes: u64::from(len) + 2 - taken as u64, left }
+            }
+            State::Start | State::Skip { .. } | State::Broken => return false,
+        };
+        true
+    }
+
+    /// Whether the input up to the position is part of a discarded request, and can be dropped.
+    #[inline]
+    pub fn is_discarding(&self) -> bool {
+        matches!(self.state, State::Skip { .. })
     }
 
     /// Continues parsing `input`, which must start at the same byte as in the last call. Appends
@@ -264,25 +285,37 @@ impl Parser {
                     Some(_) => return self.inline(input, spans),
                 },
                 State::Broken => return Err(ProtocolError::LineEnd),
+                State::Skip { bytes: 0, left: 0 } => {
+                    self.state = State::Start;
+                    let spans = vec![Span { start: 0, len: DISCARDED_REQUEST.len() as u32 }];
+                    let bytes = DISCARDED_REQUEST.to_vec();
+                    return Ok(Step::Unquoted { end: self.at, bytes, spans });
+                }
+                State::Skip { bytes: 0, left } => match self.bulk_length(input, limits)? {
+                    None => return Ok(Step::More),
+                    Some(len) => {
+                        self.state = State::Skip { bytes: u64::from(len) + 2, left: left - 1 };
+                    }
+                },
+                State::Skip { bytes, left } => {
+                    let skipped = bytes.min((input.len() - self.at) as u64);
+                    if skipped == 0 {
+                        return Ok(Step::More);
+                    }
+                    self.at += skipped as usize;
+                    self.state = State::Skip { bytes: bytes - skipped, left };
+                }
                 State::Count(0) => {
                     self.state = State::Start;
                     return Ok(Step::Request { end: self.at });
                 }
-                State::Count(left) => match input.get(self.at) {
-                    None => return Ok(Step::More),
-                    Some(b'$') => match self.number(input, ProtocolError::LengthTooLong)? {
-                        None => return Ok(Step::More),
-                        Some((len, next)) => {
-                            self.at = next;
-                            let len = check_length(len, limits)?;
-                            self.state = State::Bulk { len, left: left - 1 };
-                            if len >= limits.large {
-                                return Ok(Step::Large { start: next, len: len as usize });
-                            }
-                        }
-                    },
-                    Some(other) => return Err(ProtocolError::ExpectedDollar(*other)),
-                },
+                State::Count(left) => {
+                    let Some(len) = self.bulk_length(input, limits)? else { return Ok(Step::More) };
+                    self.state = State::Bulk { len, left: left - 1 };
+                    if len >= limits.large {
+                        return Ok(Step::Large { start: self.at, len: len as usize });
+                    }
+                }
                 State::Bulk { len, left } => {
                     let end = self.at + len as usize + 2;
                     if input.len() < end {
@@ -297,6 +330,24 @@ impl Parser {
                 }
             }
         }
+    }
+
+    /// Consumes the line that announces an argument. `None` if it is incomplete.
+    #[inline(always)]
+    fn bulk_length(
+        &mut self,
+        input: &[u8],
+        limits: ParserLimits,
+    ) -> Result<Option<u32>, ProtocolError> {
+        let line = match input.get(self.at) {
+            None => None,
+            Some(b'$') => self.number(input, ProtocolError::LengthTooLong)?,
+            Some(other) => return Err(ProtocolError::ExpectedDollar(*other)),
+        };
+        let Some((len, next)) = line else { return Ok(None) };
+
+        self.at = next;
+        check_length(len, limits).map(Some)
     }
 
     /// Parses the decimal after the type byte, and returns it with the offset after its CRLF.

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use driver::{ConnKey, Driver, Wait};
 use replication::millis;
 use shards::reply::Reply;
+use shards::room::{self, Need};
 use shards::time::Nanos;
 use store::Blob;
 use store::stats::Counter;
@@ -405,8 +406,17 @@ impl ClientBudget {
     fn is_exceeded(&self, others: OtherShards) -> bool {
         let candidate = self.candidate();
         let is_too_large = self.configured > 0 && candidate > self.configured;
+        let usage = self.usage(others);
 
-        candidate > 0 && (is_too_large || self.usage(others) > self.limit)
+        // The node's ceiling is only as fresh as its latest sample.
+        let lacks_room = || room::current().is_none_or(|room| room.above(Need::Buffer) < 0);
+        let is_above_limit = usage > self.limit && (self.exceeds_setting(usage) || lacks_room());
+
+        candidate > 0 && (is_too_large || is_above_limit)
+    }
+
+    fn exceeds_setting(&self, usage: usize) -> bool {
+        self.configured > 0 && usage > self.configured
     }
 
     /// Whether closing this shard's largest client is the next remedy.
@@ -633,6 +643,12 @@ impl RespServer {
 
             if self.client_budget.release_proxied(key) {
                 self.client_budget.proxied.evicted.push(key);
+            } else if self.holds_only_requests(cx, key) {
+                // Requests ask for room as they grow, and give way only to writes.
+                if room::has(Need::Write, 0) {
+                    return;
+                }
+                self.discard_requests(cx, key);
             } else {
                 self.close_for_limit(cx, key, Reason::Evicted);
             }
@@ -642,6 +658,33 @@ impl RespServer {
         }
 
         self.client_budget.largest = 0;
+    }
+
+    /// Whether only the node's memory is short, and the client `key` mostly holds an incomplete request
+    /// or transaction.
+    fn holds_only_requests<D: Driver>(&self, cx: &Context<'_, D>, key: ConnKey) -> bool {
+        let budget = &self.client_budget;
+        let usage = budget.usage(OtherShards::read(cx));
+        let Some(conn) = self.conns.peek(key).filter(|conn| conn.is_open()) else { return false };
+
+        let queued = conn.session.transaction.as_ref().map_or(0, |it| it.bytes);
+        !budget.exceeds_setting(usage)
+            && !conn.session.protocol.is_memcached()
+            && conn.input.held() + queued > Charge::of(conn).bytes / 2
+    }
+
+    /// Frees the incomplete request and the transaction of the client `key`, which both fail.
+    fn discard_requests<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let Some(conn) = self.conns.get(key) else { return };
+
+        if self.batch.discard_request(conn) {
+            conn.input.path.set_direct(cx.driver, key, false);
+            conn.parse_later(&mut self.waiting);
+        }
+        if let Some(transaction) = &mut conn.session.transaction {
+            transaction.abort();
+        }
+        self.client_budget.update(conn);
     }
 
     /// Whether the largest client gets more time to shrink by reading its replies.

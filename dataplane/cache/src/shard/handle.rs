@@ -98,7 +98,7 @@ impl CacheHandle {
 
     /// The memory of this shard's large values that no key holds, such as those of unfinished
     /// requests. It is a part of [`Self::redis_client_bytes`].
-    pub fn unstored_bytes(&self) -> u64 {
+    fn unstored_bytes(&self) -> u64 {
         self.shard_stats.memory_used_bytes.get().saturating_sub(self.key_bytes())
     }
 

@@ -2,8 +2,8 @@
 
 #![forbid(unsafe_code)]
 
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64};
 
 /// What each consumer may still do. The default limits nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -12,12 +12,10 @@ pub struct MemoryLimits {
     pub key_ceiling: u64,
     /// The memory of keys that this node could hold as a replica; 0 if it is not known.
     pub key_capacity: u64,
-    /// Whether a replica must give its keys up.
-    pub is_replica_full: bool,
+    /// The memory of other processes that counts against the node's limit.
+    pub foreign_bytes: u64,
     /// The memory of Redis clients from which the largest are closed; 0 for none.
     pub redis_clients: u64,
-    /// Whether new HTTP clients are refused.
-    pub refuses_http: bool,
     /// The unsent bytes of HTTP connections from which the proxy buffers as little as it can; 0 for none.
     pub http_unsent: u64,
 }
@@ -28,10 +26,13 @@ pub struct MemoryLimits {
 pub struct MemoryPressure {
     key_ceiling: AtomicU64,
     key_capacity: AtomicU64,
-    is_replica_full: AtomicBool,
+    foreign_bytes: AtomicU64,
     redis_clients: AtomicU64,
-    refuses_http: AtomicBool,
     http_unsent: AtomicU64,
+    /// The ceiling of the roomiest replica, written by the replication thread; 0 for none.
+    replica_ceiling: AtomicU64,
+    /// Written by the shards.
+    wanted_room: AtomicU64,
 }
 
 impl MemoryPressure {
@@ -39,15 +40,31 @@ impl MemoryPressure {
     pub fn set(&self, limits: MemoryLimits) {
         self.key_ceiling.store(limits.key_ceiling, Relaxed);
         self.key_capacity.store(limits.key_capacity, Relaxed);
-        self.is_replica_full.store(limits.is_replica_full, Relaxed);
+        self.foreign_bytes.store(limits.foreign_bytes, Relaxed);
         self.redis_clients.store(limits.redis_clients, Relaxed);
-        self.refuses_http.store(limits.refuses_http, Relaxed);
         self.http_unsent.store(limits.http_unsent, Relaxed);
     }
 
+    /// The memory of keys from which this node, or its roomiest replica, lacks room; 0 for none.
     #[inline]
-    pub(crate) fn key_ceiling(&self) -> u64 {
-        self.key_ceiling.load(Relaxed)
+    pub fn key_ceiling(&self) -> u64 {
+        let [own, replica] = [&self.key_ceiling, &self.replica_ceiling].map(|it| it.load(Relaxed));
+
+        // The subtraction makes 0 the largest value.
+        own.wrapping_sub(1).min(replica.wrapping_sub(1)).wrapping_add(1)
+    }
+
+    pub(crate) fn own_key_ceiling(&self) -> Option<u64> {
+        Some(self.key_ceiling.load(Relaxed)).filter(|bytes| *bytes > 0)
+    }
+
+    pub(crate) fn set_replica_ceiling(&self, ceiling: Option<u64>) {
+        let ceiling = ceiling.unwrap_or(0);
+
+        // The shards read this cache line in each turn.
+        if ceiling != self.replica_ceiling.load(Relaxed) {
+            self.replica_ceiling.store(ceiling, Relaxed);
+        }
     }
 
     /// The memory of keys that this node could hold.
@@ -55,8 +72,8 @@ impl MemoryPressure {
         Some(self.key_capacity.load(Relaxed)).filter(|bytes| *bytes > 0)
     }
 
-    pub(crate) fn is_replica_full(&self) -> bool {
-        self.is_replica_full.load(Relaxed)
+    pub(crate) fn foreign_bytes(&self) -> u64 {
+        self.foreign_bytes.load(Relaxed)
     }
 
     /// The memory that Redis clients may take, given `maxmemory-clients`. 0 is no limit.
@@ -69,10 +86,14 @@ impl MemoryPressure {
         }
     }
 
-    /// Whether new HTTP clients are refused.
-    #[inline]
-    pub fn refuses_http(&self) -> bool {
-        self.refuses_http.load(Relaxed)
+    /// Asks for a lower ceiling, so that eviction makes room for a write of `bytes`.
+    pub(crate) fn want_room(&self, bytes: usize) {
+        self.wanted_room.fetch_max(bytes as u64, Relaxed);
+    }
+
+    /// The largest write that has wanted room since the last call; 0 if none has.
+    pub fn take_wanted_room(&self) -> u64 {
+        self.wanted_room.swap(0, Relaxed)
     }
 
     /// One shard's part of [`MemoryLimits::http_unsent`].

@@ -211,6 +211,7 @@ impl CacheServer {
     /// Updates the statistics of a turn that has lasted from `start` to `end`.
     #[inline]
     pub fn end_turn(&mut self, driver: &impl Driver, turn: &CacheTurn, start: Nanos, end: Nanos) {
+        shards::room::release();
         self.protocols.end_turn(start, end);
         if let Some(snapshot) = turn.snapshot {
             let took = driver.cpu_time().since(snapshot.start.cpu_before);

@@ -422,7 +422,12 @@ impl Driver for Epoll {
     }
 
     fn connect(&mut self, to: SocketAddr) -> io::Result<ConnKey> {
-        self.start_connect(net::client_socket(to, false)?, to)
+        let fd = net::client_socket(to, false)?;
+        // Cluster links have a limit of their own.
+        if self.unsent_limit.is_none() {
+            net::buffer_limits::apply(fd.as_fd());
+        }
+        self.start_connect(fd, to)
     }
 
     fn connect_for_request(&mut self, to: SocketAddr) -> io::Result<ConnKey> {

@@ -31,7 +31,7 @@ mod socket;
 pub mod test_support;
 mod tls;
 pub(crate) mod udp;
-mod unsent_limit;
+pub(crate) mod unsent_limit;
 pub mod uring;
 mod wait_retry;
 mod waker;

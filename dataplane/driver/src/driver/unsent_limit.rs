@@ -9,7 +9,7 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 /// Makes a TCP socket accept no more data while it has `bytes` that it has not sent yet. Data that
 /// is in flight does not count, so the limit does not slow a distant link down.
-pub(super) fn set_unsent_limit(socket: BorrowedFd<'_>, bytes: u32) -> io::Result<()> {
+pub(crate) fn set_unsent_limit(socket: BorrowedFd<'_>, bytes: u32) -> io::Result<()> {
     let value = (&raw const bytes).cast();
     let length = size_of::<u32>() as libc::socklen_t;
 

@@ -2,6 +2,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod buffer_limits;
 pub mod client_hello;
 pub mod endpoint;
 pub mod proxy_protocol;
@@ -93,6 +94,7 @@ pub fn client_socket(to: SocketAddr, waits: bool) -> io::Result<OwnedFd> {
 /// As for [`client_socket`].
 pub fn request_socket(to: SocketAddr, waits: bool) -> io::Result<OwnedFd> {
     let fd = nodelay_socket(to, waits)?;
+    buffer_limits::apply(fd.as_fd());
     // Sandboxes may lack the option, which only saves packets.
     let _ = sockopt::set_tcp_quickack(&fd, false);
 

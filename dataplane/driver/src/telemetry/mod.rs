@@ -170,6 +170,7 @@ counts! {
     counter closed_overloaded ["tcp_closed_connections", "cause" = "overloaded"]: "Ended connections of TCP clients, by cause.";
     counter closed_circuit_open ["tcp_closed_connections", "cause" = "circuit_open"]: "Ended connections of TCP clients, by cause.";
     counter closed_no_descriptor ["tcp_closed_connections", "cause" = "no_descriptor"]: "Ended connections of TCP clients, by cause.";
+    counter closed_no_memory ["tcp_closed_connections", "cause" = "no_memory"]: "Ended connections of TCP clients, by cause.";
     counter closed_no_port ["tcp_closed_connections", "cause" = "no_port"]: "Ended connections of TCP clients, by cause.";
     counter closed_connect_failed ["tcp_closed_connections", "cause" = "connect_failed"]: "Ended connections of TCP clients, by cause.";
     counter closed_upstream_tls ["tcp_closed_connections", "cause" = "upstream_tls"]: "Ended connections of TCP clients, by cause.";

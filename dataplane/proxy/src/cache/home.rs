@@ -224,8 +224,20 @@ impl ShardCache {
         self.evict();
     }
 
+    /// Whether the limit has fallen below the cache's size, and this shard holds more than its share.
+    #[inline]
+    pub fn must_shrink(&self) -> bool {
+        let own = self.home.queues.bytes();
+        let memory = &self.shared.memory;
+        let limit = || memory.limit.load(Relaxed);
+
+        own > 0 && own * usize::from(self.shards) > limit() && memory.stored.load(Relaxed) > limit()
+    }
+
     /// Evicts a bounded batch of cached responses.
     pub(super) fn evict(&mut self) {
+        self.is_evicting |= self.must_shrink();
+
         for _ in 0..EVICTION_STEP {
             self.is_evicting = self.must_evict();
             if !self.is_evicting {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 
+use base::room::{self, Need};
 use host_info::descriptors;
 
 /// Maximum number of memory files. Each has a mapping, which counts against `vm.max_map_count`.
@@ -13,6 +14,8 @@ const MAX_FILES: u64 = 8_192;
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub(super) struct Memory {
+    pub(super) configured: AtomicUsize,
+    /// The configured limit, or less while the node lacks room.
     pub(super) limit: AtomicUsize,
     /// Bytes of all responses, including evicted ones that a client still reads.
     used: AtomicUsize,
@@ -63,8 +66,12 @@ impl Memory {
         Some(FilePermit(self.clone()))
     }
 
-    /// Reserves memory, unless that would exceed the limit.
+    /// Reserves memory, unless that would exceed the limit or the node's room.
     pub(super) fn reserve(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
+        if !room::has(Need::Buffer, bytes) {
+            return None;
+        }
+
         let limit = self.limit.load(Relaxed);
         let add = |used: usize| used.checked_add(bytes).filter(|sum| *sum <= limit);
         self.used.fetch_update(Relaxed, Relaxed, add).ok()?;
@@ -106,7 +113,7 @@ impl Memory {
 
     pub(super) fn usage(&self) -> CacheUsage {
         CacheUsage {
-            limit_bytes: self.limit.load(Relaxed) as u64,
+            limit_bytes: self.configured.load(Relaxed) as u64,
             used_bytes: self.used.load(Relaxed) as u64,
             entries: self.entries.load(Relaxed) as u64,
             evictions: self.evictions.load(Relaxed),

@@ -85,7 +85,17 @@ impl Default for ResponseCache {
 impl ResponseCache {
     /// Sets the memory limit in bytes.
     pub fn set_limit(&self, bytes: usize) {
+        self.memory.configured.store(bytes, Relaxed);
         self.memory.limit.store(bytes, Relaxed);
+    }
+
+    /// Keeps the cache below `bytes`, too. The shards evict once they are awake.
+    pub fn set_ceiling(&self, bytes: usize) {
+        let limit = bytes.min(self.memory.configured.load(Relaxed));
+
+        if limit != self.memory.limit.load(Relaxed) {
+            self.memory.limit.store(limit, Relaxed);
+        }
     }
 
     /// The current size of the cache.

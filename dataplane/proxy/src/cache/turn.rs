@@ -28,7 +28,7 @@ impl ShardCache {
     /// Whether [`HttpProxy::advance_cache`] has anything to do.
     #[inline]
     pub(crate) fn has_work(&self) -> bool {
-        self.is_busy() || !self.transfers.watched.is_empty()
+        self.is_busy() || !self.transfers.watched.is_empty() || self.must_shrink()
     }
 
     /// Notifies the shards that read the bodies to which this shard has written.

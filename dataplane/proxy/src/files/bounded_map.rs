@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use base::room::{self, Need};
 use base::time::Nanos;
 
 /// Number of entries among which the one to evict is chosen.
@@ -15,6 +16,8 @@ const SWEPT_ENTRIES: usize = 256;
 const MAX_IDLE_TIME: Nanos = Nanos(600 * Nanos::SECOND.0);
 /// Estimated memory of an entry's place in the tree and of the allocator's headers.
 const OVERHEAD_BYTES: usize = 96;
+/// Without room, a map keeps a unit of the node's memory divided by this.
+const MAPS_PER_UNIT: u64 = 8;
 
 /// A value of a [`BoundedMap`].
 pub(super) trait Cached {
@@ -64,15 +67,28 @@ impl<V: Cached> BoundedMap<V> {
         self.remove(hash);
 
         let bytes = Self::size_of(&value);
-        while self.bytes + bytes > self.max_bytes {
+        if self.make_room(bytes, hash) {
+            self.bytes += bytes;
+            self.slots.insert(hash, Box::new(Slot { value, last_used: now }));
+        }
+    }
+
+    /// Evicts entries from `hash` on, until `bytes` more fit into the limit and the node's room.
+    fn make_room(&mut self, bytes: usize, hash: u64) -> bool {
+        let affordable = room::current().map_or(usize::MAX, |room| {
+            let left = (self.bytes as u64).saturating_add_signed(room.above(Need::Spare));
+            left.max(room.unit / MAPS_PER_UNIT) as usize
+        });
+
+        while self.bytes + bytes > self.max_bytes.min(affordable) {
             let sample = self.starting_at(hash).take(EVICTION_SAMPLES);
             let unused = sample.filter(|(_, slot)| !slot.value.is_in_use());
-            let Some((victim, _)) = unused.min_by_key(|(_, slot)| slot.last_used) else { return };
+            let Some((victim, _)) = unused.min_by_key(|(_, slot)| slot.last_used) else {
+                return false;
+            };
             self.remove(victim);
         }
-
-        self.bytes += bytes;
-        self.slots.insert(hash, Box::new(Slot { value, last_used: now }));
+        true
     }
 
     pub(super) fn remove(&mut self, hash: u64) -> Option<V> {
@@ -96,6 +112,7 @@ impl<V: Cached> BoundedMap<V> {
         for hash in idle {
             self.remove(hash);
         }
+        self.make_room(0, cursor);
     }
 
     /// All entries, beginning at `hash` and wrapping around.

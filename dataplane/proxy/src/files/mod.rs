@@ -424,6 +424,7 @@ impl Files {
         if self.cache.len() < MAX_ENTRIES
             && self.cached_bytes + bytes <= MAX_CACHED_BYTES
             && self.bytes() + bytes <= self.max_bytes
+            && base::room::has(base::room::Need::Buffer, bytes)
             && (is_renewed || !lacks_descriptors)
             && !matches!(lookup, Lookup::Failed(_))
         {

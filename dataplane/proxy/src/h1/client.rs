@@ -43,7 +43,7 @@ pub(crate) struct Rejected {
 
 #[derive(Debug)]
 pub(crate) struct ClientConn {
-    pub(super) key: ConnKey,
+    pub(crate) key: ConnKey,
     pub(crate) peer: Rc<Peer>,
     pub(crate) rejected: Option<Rejected>,
     pub(super) stage: Stage,

@@ -166,6 +166,13 @@ impl Connections {
         conn.is_some_and(|conn| conn.codec.open_streams() == 0 && conn.deferred.is_none())
     }
 
+    pub(super) fn backlogs(&self) -> impl Iterator<Item = crate::Backlog> {
+        self.table.iter().map(|conn| crate::Backlog {
+            conn: conn.key,
+            bytes: conn.out.pending() + conn.codec.queued(),
+        })
+    }
+
     /// Updates a connection's share of the shard's `sum` of unsent bytes.
     pub(super) fn account(&mut self, key: ConnKey, sum: &mut usize) {
         let Some(conn) = self.table.get(key) else { return };

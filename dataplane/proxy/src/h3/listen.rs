@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use base::room::{self, Need};
 use base::time::{Nanos, Now};
 use bytes::BytesMut;
 use driver::telemetry::ProxyStats;
@@ -223,7 +224,7 @@ impl<'a> Acceptor<'a> {
         cx: &mut Context<'_, D>,
         capacity: Capacity<'_>,
     ) -> Option<ConnKey> {
-        let Capacity { clients, lacks_memory, .. } = capacity;
+        let clients = capacity.clients;
         let count = self.h3.endpoints.len();
         let first = self.h3.last_accepting + 1;
         let (index, pending) = (first..first + count).find_map(|position| {
@@ -247,7 +248,7 @@ impl<'a> Acceptor<'a> {
             self.refuse(cx, index, pending, ProxyError::Draining);
             return None;
         }
-        if lacks_memory {
+        if !room::has(Need::Connection, 0) {
             self.refuse(cx, index, pending, ProxyError::NoMemory);
             return None;
         }

@@ -261,6 +261,7 @@ impl TcpProxy {
             CloseReason::Overloaded => &stats.closed_overloaded,
             CloseReason::CircuitOpen => &stats.closed_circuit_open,
             CloseReason::NoDescriptor => &stats.closed_no_descriptor,
+            CloseReason::NoMemory => &stats.closed_no_memory,
             CloseReason::NoPort => &stats.closed_no_port,
             CloseReason::ConnectFailed => &stats.closed_connect_failed,
             CloseReason::UpstreamTls => &stats.closed_upstream_tls,

@@ -42,6 +42,11 @@ impl TcpProxy {
         relay.alarm.set(&mut self.wheel, relay.client.key, check.min(deadline));
     }
 
+    #[inline]
+    fn read_ahead(&self) -> crate::profile::ReadAhead {
+        self.served.get().profiles.read_ahead.within(self.max_unsent_bytes, self.pending)
+    }
+
     /// Forwards received bytes to the other side.
     pub(super) fn received<D: Driver>(
         &mut self,
@@ -61,7 +66,7 @@ impl TcpProxy {
         } else if let Some(received) = relay.request_received.take() {
             self.batching.note_response(self.now.mono.since(received), false);
         }
-        let read_ahead = self.served.get().profiles.read_ahead;
+        let read_ahead = self.read_ahead();
         let credit = read_ahead.credit(self.pending);
         let (from, to) = relay.sides(side);
         if read_ahead.must_pace(len, self.stats.connections.get() as usize) {
@@ -163,7 +168,7 @@ impl TcpProxy {
             }
         }
         let (_, other) = relay.sides(side);
-        let credit = self.served.get().profiles.read_ahead.credit(self.pending);
+        let credit = self.read_ahead().credit(self.pending);
         if pending <= credit / 2 && other.paused {
             other.paused = false;
             if !other.ended {

@@ -32,6 +32,7 @@ use super::buffers::Buffers;
 use super::observe::access_writer::LineBatch;
 use super::observe::request_id::Random;
 use crate::Context;
+use crate::{Backlog, Capacity};
 use driver::conn::{SendList, Table};
 use driver::net::proxy_protocol::ForwardedAddresses;
 use driver::telemetry::TcpStats;
@@ -72,6 +73,8 @@ pub struct TcpProxy {
     buffers: Buffers,
     /// Unsent bytes of all connections.
     pending: usize,
+    /// [`Capacity::max_unsent_bytes`] as of the latest turn.
+    max_unsent_bytes: usize,
     /// Connections with something to send.
     dirty: SendList,
     /// Decides whether the event loop waits for more events.
@@ -101,6 +104,7 @@ impl TcpProxy {
             random: Random::new(setup.seed),
             buffers: Buffers::default(),
             pending: 0,
+            max_unsent_bytes: 0,
             dirty: SendList::default(),
             batching: Batching::default(),
             wheel: TimerWheel::new(now.mono.0),
@@ -222,11 +226,30 @@ impl TcpProxy {
     }
 
     /// Does the work of an event loop iteration, after all its events have been handled.
-    pub fn run_turn<D: Driver>(&mut self, cx: &mut Context<'_, D>, clients: &ClientCounts) {
+    pub fn run_turn<D: Driver>(&mut self, cx: &mut Context<'_, D>, capacity: Capacity<'_>) {
         self.now = cx.now;
+        self.max_unsent_bytes = capacity.max_unsent_bytes;
+
         self.fire_timers(cx);
         self.flush(cx);
-        (0..std::mem::take(&mut self.gone)).for_each(|_| clients.of(Owner::Tcp).leave());
+        (0..std::mem::take(&mut self.gone)).for_each(|_| capacity.clients.of(Owner::Tcp).leave());
+    }
+
+    /// The backlogs of all relays.
+    pub fn backlogs(&self) -> impl Iterator<Item = Backlog> {
+        self.relays.iter().map(|relay| Backlog {
+            conn: relay.client.key,
+            bytes: relay.client.out.pending() + relay.server.out.pending(),
+        })
+    }
+
+    /// Resets a relay, to free its backlog.
+    pub fn reset_for_memory<D: Driver>(&mut self, cx: &mut Context<'_, D>, client: ConnKey) {
+        self.now = cx.now;
+
+        if let Some(relay) = self.relays.take(client) {
+            self.reset(cx, relay, relay::CloseReason::NoMemory);
+        }
     }
 
     /// How long the event loop may sleep before the proxy has work to do.

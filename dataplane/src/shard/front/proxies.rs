@@ -2,15 +2,17 @@
 
 #![forbid(unsafe_code)]
 
+use std::cmp::Reverse;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use driver::net::trusted::TrustedProxies;
 use driver::telemetry::{ProxyStats, Stages, TcpStats};
 use driver::{ConnKey, Driver, Event, Gather, Listener, Owner, Socket, Wait};
-use proxy::{ErrorCounts, HttpProxy, ProxyError, ShardCache, TcpProxy, TcpSetup};
+use proxy::{Backlog, ErrorCounts, HttpProxy, ProxyError, ShardCache, TcpProxy, TcpSetup};
 use scripting::InterpreterFactory;
 use shards::ids::{ClientId, ShardId};
+use shards::room::{self, Need, STEP_BYTES};
 use shards::time::{Nanos, Now};
 
 use super::lazy_protocol::LazyProtocol;
@@ -18,6 +20,9 @@ use super::{FrontContext, FrontMessage};
 use crate::shard::ShardHandle;
 use crate::shard::message::AcceptedConn;
 use crate::shard::shortage::Shortage;
+
+/// A connection with fewer unsent bytes is never reset for lack of memory.
+const MIN_BACKLOG_BYTES: usize = 4 << 10;
 
 /// Counters of the proxies.
 #[derive(Debug, Default)]
@@ -43,6 +48,8 @@ pub(in crate::shard) struct ConfiguredListeners {
 pub(in crate::shard) struct Proxies {
     pub(in crate::shard) http: LazyProtocol<HttpProxy>,
     tcp: LazyProtocol<TcpProxy>,
+    /// The bytes that the proxies may receive before they ask for room again.
+    credit: isize,
 }
 
 impl Proxies {
@@ -68,7 +75,8 @@ impl Proxies {
         let mut http = HttpProxy::new(setup, cache, now);
         http.enable_scripts(interpreters, causes);
 
-        Self { http: LazyProtocol::new(http), tcp: LazyProtocol::new(TcpProxy::new(tcp, now)) }
+        let tcp = LazyProtocol::new(TcpProxy::new(tcp, now));
+        Self { http: LazyProtocol::new(http), tcp, credit: 0 }
     }
 
     /// Starts a round. Returns the listeners if the configuration has changed.
@@ -99,6 +107,14 @@ impl Proxies {
         conn: ConnKey,
         event: Event,
     ) {
+        if let Event::Received(_, buffer) = event {
+            self.credit -=
+                if buffer.is_notification() { STEP_BYTES } else { buffer.len() } as isize;
+            if self.credit < 0 {
+                self.renew_credit(cx);
+            }
+        }
+
         // Only the HTTP proxy detaches connections, and the index may have been reused.
         let is_detached = matches!(event, Event::Detached(..));
 
@@ -107,6 +123,37 @@ impl Proxies {
         } else {
             self.http.wake().handle(&mut cx.proxy, event);
         }
+    }
+
+    /// Asks for room. Without any, resets the connections that have the largest backlogs.
+    #[cold]
+    fn renew_credit<D: Driver>(&mut self, cx: &mut FrontContext<'_, D>) {
+        self.credit = STEP_BYTES as isize;
+        if room::has(Need::Relay, STEP_BYTES) {
+            return;
+        }
+
+        let backlogs = self.http.get().backlogs().chain(self.tcp.get().backlogs());
+        let mut backlogs: Vec<_> = backlogs.filter(|it| it.bytes >= MIN_BACKLOG_BYTES).collect();
+        backlogs.sort_unstable_by_key(|backlog| Reverse(backlog.bytes));
+
+        let wanted = room::unit() / 2;
+        let mut freed = 0;
+        for Backlog { conn, bytes } in backlogs {
+            if cx.proxy.registry.owner(conn) == Some(Owner::Tcp) {
+                self.tcp.wake().reset_for_memory(&mut cx.proxy, conn);
+            } else {
+                self.http.wake().reset_for_memory(&mut cx.proxy, conn);
+            }
+
+            freed += bytes;
+            if freed >= wanted {
+                break;
+            }
+        }
+
+        // New data reuses the freed buffers, which the reading does not show.
+        self.credit += (freed / 2) as isize;
     }
 
     /// Admits a new client and assigns its ID, or rejects it. Runs on the accepting shard, which
@@ -189,7 +236,7 @@ impl Proxies {
     fn run_tcp_turn<D: Driver>(&mut self, cx: &mut FrontContext<'_, D>) {
         let now = cx.proxy.now;
         let tcp = self.tcp.get_mut();
-        tcp.run_turn(&mut cx.proxy, &cx.node[0].clients);
+        tcp.run_turn(&mut cx.proxy, capacity(cx.node));
         // A connection that has ended may have made room for a request that waits.
         if tcp.has_lines() || self.http.get().has_pending() {
             self.http.wake().log(tcp.lines());
@@ -208,6 +255,7 @@ impl Proxies {
             || http.has_file_completions()
             || http.has_task_outcomes()
             || http.cache.has_new_purge()
+            || http.cache.must_shrink()
             || http.has_verified_credentials()
     }
 
@@ -223,15 +271,7 @@ impl Proxies {
     #[inline(never)]
     pub(in crate::shard) fn run_http<D: Driver>(&mut self, cx: &mut FrontContext<'_, D>) {
         let http = self.http.get_mut();
-        let clients = &cx.node[0].clients;
-        let pressure = &cx.node[0].memory_pressure;
-        let capacity = proxy::Capacity {
-            clients,
-            lacks_memory: pressure.refuses_http(),
-            max_unsent_bytes: pressure.http_unsent_share(cx.node.len()),
-        };
-
-        http.run_turn(&mut cx.proxy, capacity);
+        http.run_turn(&mut cx.proxy, capacity(cx.node));
         if let Some(links) = cx.links.as_deref_mut() {
             http.send_messages(links);
         }
@@ -295,4 +335,11 @@ impl Proxies {
         self.http.get().report();
         form.add_latency(self.http.get().latency());
     }
+}
+
+#[inline]
+fn capacity(node: &[Arc<ShardHandle>]) -> proxy::Capacity<'_> {
+    let max_unsent_bytes = node[0].memory_pressure.http_unsent_share(node.len());
+
+    proxy::Capacity { clients: &node[0].clients, max_unsent_bytes }
 }

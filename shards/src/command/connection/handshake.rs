@@ -34,8 +34,7 @@ pub(crate) fn ping(c: &mut Context<'_>) -> Done {
 }
 
 pub(crate) fn echo(c: &mut Context<'_>) -> Done {
-    c.reply.bulk(c.args.at(1));
-    Ok(())
+    c.reply.guarded(|reply| reply.bulk(c.args.at(1)))
 }
 
 pub(crate) fn quit(c: &mut Context<'_>) -> Done {

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use base::room;
 use store::pace;
 
 use crate::effects::Notice;
@@ -14,6 +15,7 @@ use crate::slot::slot_of;
 use crate::time::Now;
 
 use super::pubsub;
+use crate::command::working_memory::limit_queued_reply;
 use crate::command::{
     Args, Availability, COMMAND_NS, CommandError, CommandSpec, Context, Flags, Flow, Group, Shard,
     access, databases, execute, execute_observed, observers, select_of,
@@ -46,7 +48,7 @@ pub(crate) fn queue(
     if spec.flags.has(Flags::NO_MULTI) {
         return refuse(format!("ERR Command '{}' not allowed inside a transaction", spec.name));
     }
-    if spec.flags.has(Flags::DENYOOM) && !shard.has_room_for(args, now) {
+    if spec.flags.has(Flags::DENYOOM) && !shard.has_room_for(spec, args, now) {
         shard.stats.refused_out_of_memory.add(1);
         return refuse(CommandError::OutOfMemory.text());
     }
@@ -55,11 +57,41 @@ pub(crate) fn queue(
         shard.stats.refused_transaction_size.add(1);
         return refuse("ERR the transaction is too large: at most 1 GiB may be queued".into());
     }
+    // EXEC copies the queue once more, into the journal or to other shards.
+    if queued >= room::STEP_BYTES && !transaction.refused && !room::take(2 * args.memory()) {
+        shard.stats.refused_out_of_memory.add(1);
+        stats.count_error(CommandError::NO_ROOM);
+        transaction.abort();
+        return reply.error(CommandError::NO_ROOM.as_bytes());
+    }
+    if queued >= room::STEP_BYTES && transaction.refused {
+        return reply.simple("QUEUED");
+    }
+
     transaction.bytes += args.memory();
     transaction.large_value_bytes += args.as_args().large_value_bytes();
     transaction.selected = selected.or(transaction.selected);
     pace::push(&mut transaction.queue, (spec, args));
     reply.simple("QUEUED");
+}
+
+impl Transaction {
+    /// Frees the queued commands, for lack of memory. EXEC will fail.
+    pub fn abort(&mut self) {
+        pace::free(std::mem::take(&mut self.queue));
+        *self = Self { refused: true, ..Self::default() };
+    }
+}
+
+/// Whether the writes of a transaction may run. Evicts keys if they need room.
+pub(crate) fn has_room(shard: &mut Shard, transaction: Option<&Transaction>, now: Now) -> bool {
+    let Some(transaction) = transaction.filter(|it| it.bytes >= room::STEP_BYTES) else {
+        return shard.has_room(now);
+    };
+
+    let writes = pace::each(&transaction.queue).filter(|(spec, _)| spec.flags.has(Flags::DENYOOM));
+    let bytes = writes.map(|(spec, args)| shard.write_bytes(spec, &args.as_args())).sum();
+    shard.has_room(now) && shard.claim_for_write(bytes)
 }
 
 /// Ends a transaction and all watches of a session.
@@ -158,8 +190,8 @@ pub(crate) fn exec(c: &mut Context<'_>) -> Done {
     // Evicting a watched key must break the watch, so eviction comes first.
     let may_grow =
         |spec: &CommandSpec| spec.flags.has(Flags::DENYOOM) || spec.group == Group::Scripting;
-    c.shard.transaction_has_room =
-        !transaction.queue.iter().any(|(spec, _)| may_grow(spec)) || c.shard.has_room(c.now);
+    c.shard.transaction_has_room = !transaction.queue.iter().any(|(spec, _)| may_grow(spec))
+        || has_room(c.shard, Some(&transaction), c.now);
     // Looking a watched key up removes it if it has expired, which breaks the watch.
     for (db, bytes) in c.session.watched.iter() {
         pace::lookup();
@@ -190,11 +222,14 @@ pub(crate) fn exec(c: &mut Context<'_>) -> Done {
             continue;
         }
         let args = args.as_args();
+        let mark = c.reply.mark();
         let flow = if has_hooks || c.shard.has_hooks {
             execute_observed(c.shard, c.session, c.node, (spec, &args), c.now, c.reply, true)
         } else {
             execute(c.shard, c.session, c.node, spec, &args, c.now, c.reply, true)
         };
+        limit_queued_reply(spec, c.reply, mark);
+
         debug_assert!(!matches!(flow, Flow::Pending(_)), "commands within EXEC complete at once");
         // A later command must not cancel a pending close.
         if let Flow::Close | Flow::Paused = flow

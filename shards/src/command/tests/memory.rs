@@ -1,5 +1,6 @@
 //! Tests of `maxmemory` and eviction.
 
+use base::room::{Room, with_source};
 use store::NextTick;
 
 use super::*;
@@ -132,12 +133,17 @@ fn allowances_keep_the_node_within_its_limit() {
     assert!(refused > 1_000 && used.abs_diff(4 << 20) < 20_000, "{refused} refused, {used} bytes");
 }
 
+fn four_units() -> Option<Room> {
+    Some(Room { free: 8 << 20, unit: 2 << 20, has_mostly_keys: true })
+}
+
 #[test]
 fn the_ceiling_refuses_writes_and_evicts_nothing() {
     for maxmemory in [0, 16] {
         let [mut client, _] = two_shards(maxmemory, EvictionPolicy::AllKeysLru);
         client.shard.memory_ceiling = 2 << 20;
-        assert!(client.run_line("SETRANGE long 8000000 x").starts_with("-OOM"));
+        let long = with_source(four_units, || client.run_line("SETRANGE long 8000000 x"));
+        assert!(long.starts_with("-OOM"));
 
         let value = "v".repeat(1_000);
         let replies = (0..3_000).map(|n| client.run_line(&format!("SET k{n} {value}")));
@@ -195,18 +201,15 @@ fn writes_that_outgrow_eviction_are_refused_at_the_ceiling() {
 }
 
 #[test]
-fn a_script_that_has_added_much_needs_room_for_all_of_it() {
+fn only_a_large_script_fails_for_lack_of_room() {
     let mut client = limited(0, EvictionPolicy::NoEviction);
-    let fill = "EVAL return(redis.call('setrange',ARGV[1],999999,'x')) 0";
-    client.shard.memory_ceiling = 10 << 20;
+    client.shard.memory_ceiling = 100 << 20;
 
-    for key in ["a", "b"] {
-        assert_eq!(client.run_line(&format!("{fill} {key}")), ":1000000");
-    }
-
-    client.shard.memory_ceiling = client.shard.memory_for_limit() + 100_000;
-    assert!(client.run_line(&format!("{fill} c")).starts_with("-OOM"));
-    assert_eq!(client.run_line("EVAL return(redis.call('incr','small')) 0"), ":1");
+    with_source(four_units, || {
+        let reply = client.run_line("EVAL return(string.rep('x',2e7)) 0");
+        assert!(reply.contains("not enough memory"), "{reply:.100}");
+        assert_eq!(client.run_line("EVAL return(redis.call('incr','small')) 0"), ":1");
+    });
 }
 
 #[test]

@@ -4,6 +4,7 @@
 
 use std::ops::Range;
 
+use base::room;
 use store::notify::EventClass;
 use store::number;
 use store::pace;
@@ -20,7 +21,7 @@ pub(super) const BAD_OFFSET: CommandError =
     CommandError::Text("ERR bit offset is not an integer or out of range");
 
 /// The padding of a string that needs no check of the memory beyond that of any write.
-pub(super) const UNCHECKED_GROWTH_BYTES: usize = 1 << 20;
+const UNCHECKED_GROWTH_BYTES: usize = 1 << 20;
 
 impl Context<'_> {
     /// The bytes of a key's string, if the key exists.
@@ -33,27 +34,23 @@ impl Context<'_> {
         Ok(found.map(Value::bytes))
     }
 
-    /// Fails if padding a string to `len` bytes would by itself exceed `maxmemory` or the node's memory. Growth of up to
-    /// 1 MiB always passes, and is subject only to the usual `maxmemory` check, which scripts and
+    /// Fails if padding a string to `len` bytes lacks room, or would by itself exceed `maxmemory`.
+    /// Growth of up to 1 MiB is subject only to the usual `maxmemory` check, which scripts and
     /// transactions may bypass.
     pub(super) fn check_growth(&mut self, key: Key<'_>, len: usize) -> Done {
         let limit = self.shard.settings.maxmemory;
         let is_above_limit = limit > 0 && len as u64 > limit;
-        if len <= UNCHECKED_GROWTH_BYTES
-            || !is_above_limit && !self.shard.exceeds_free_memory(len as u64)
-        {
+        if len < room::STEP_BYTES || !is_above_limit && self.shard.memory_ceiling == 0 {
             return Ok(());
         }
 
         let found = self.shard.store.get(self.session.db, key, self.now, false)?;
         let growth = len.saturating_sub(found.map_or(0, |value| value.bytes().len()));
-        if growth > UNCHECKED_GROWTH_BYTES
-            && (is_above_limit || self.shard.exceeds_free_memory(growth as u64))
-        {
+        if growth > UNCHECKED_GROWTH_BYTES && is_above_limit {
             self.shard.stats.refused_out_of_memory.add(1);
             return Err(CommandError::OutOfMemory);
         }
-        Ok(())
+        self.ask_to_store(0, growth)
     }
 
     /// Checks that a bit offset is within the maximum string length.
@@ -183,6 +180,10 @@ pub(crate) fn bitop(c: &mut Context<'_>) -> Done {
     }
     let error = "ERR BITOP NOT must be called with a single source key.";
     require(operation != "not" || c.args.len() == 4, error)?;
+
+    let longest = (3..c.args.len()).map(|n| c.bytes_of(c.key(n))).max().unwrap_or(0);
+    c.ask_to_store(longest, longest * (1 + usize::from(operation == "one")))?;
+
     // For ONE, `seen` is the union of the earlier sources.
     let (mut result, mut seen) = (Vec::<u8>::new(), Vec::<u8>::new());
     for n in (3 + usize::from(has_subject)..c.args.len()).chain(has_subject.then_some(3)) {

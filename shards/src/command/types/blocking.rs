@@ -12,6 +12,7 @@ use super::lists::{count_at, end_at, move_element, pop_first};
 use super::sorted_sets::{self, which_end};
 use crate::blocking::BlockedCommand;
 use crate::command::spec::Group;
+use crate::command::working_memory::ask;
 use crate::command::{
     Args, CommandError, CommandSpec, Context, Flags, Flow, NodeApi, Shard, events,
 };
@@ -167,10 +168,12 @@ fn pop(c: &mut Context<'_>, end: End) -> Done {
         c.reply.bulk(c.args.at(n));
         return c.change_and_reply(c.key(n), |list: &mut Change<'_, List>, reply| {
             if let Some(element) = list.view().end(end) {
+                ask(element.len())?;
                 reply.bulk(&element);
             }
             list.pop(end);
-        });
+            Ok(())
+        })?;
     }
     c.wait_or(until, Reply::null_array);
     Ok(())

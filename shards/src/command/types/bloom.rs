@@ -2,6 +2,7 @@
 
 #![forbid(unsafe_code)]
 
+use base::room::{self, Need};
 use store::notify::EventClass;
 use store::number;
 use store::sketch::Probes;
@@ -26,12 +27,18 @@ impl From<BloomError> for CommandError {
 }
 
 /// Maximum size in bytes of a Bloom filter or Count-Min sketch. It depends on `maxmemory`, because
-/// a larger value would evict all other keys.
+/// a larger value would evict all other keys, and on the node's room.
 pub(super) fn max_bytes(c: &Context<'_>) -> usize {
-    match c.shard.settings.maxmemory {
+    let max_bytes = match c.shard.settings.maxmemory {
         0 => MAX_SKETCH_BYTES,
         limit => MAX_SKETCH_BYTES.min(limit as usize),
+    };
+    if c.shard.memory_ceiling == 0 {
+        return max_bytes;
     }
+
+    let room = room::left(Need::Write) / c.shard.copies_of_writes();
+    max_bytes.min(room.max(room::STEP_BYTES))
 }
 
 pub(super) fn parse_float(text: &[u8]) -> Option<f64> {

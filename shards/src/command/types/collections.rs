@@ -5,12 +5,14 @@
 
 use std::ops::Range;
 
+use base::room;
 use store::glob;
 use store::number;
 use store::pace;
 use store::{Change, Collection, Key, View};
 
 use crate::command::cursors::MemberCursors;
+use crate::command::working_memory::{ELEMENT_BYTES, ask};
 use crate::command::{CommandError, CommandSpec, Context, Flags, Group, events};
 use crate::reply::Reply;
 use crate::rng::Rng;
@@ -18,6 +20,8 @@ use crate::rng::Rng;
 /// Maximum number of members that HRANDFIELD, SRANDMEMBER and ZRANDMEMBER return for a negative
 /// count, which allows repeats. Equals the limit on a request's arguments.
 const MAX_REPEATED: u64 = 1 << 20;
+/// The least memory of a member of a large collection.
+const MIN_MEMBER_BYTES: usize = 8;
 
 /// Whether a command's lookups count as keyspace hits and misses. As in Redis, those of a command that
 /// only changes collections, such as BRPOP or LMOVE, do not.
@@ -201,6 +205,11 @@ pub(crate) fn begin_scan<'a, T: Collection>(
         }
         n += 2;
     }
+
+    // The members are collected first, and the key bounds their number.
+    if options.count > room::STEP_BYTES / ELEMENT_BYTES {
+        ask(options.count.min(c.bytes_of(c.key(1)) / MIN_MEMBER_BYTES) * ELEMENT_BYTES)?;
+    }
     Ok(Some(options))
 }
 
@@ -235,12 +244,18 @@ impl Pick {
     }
 
     /// Picks random zero-based positions in a collection of `len` members.
-    pub(crate) fn ranks(self, len: usize, mut rng: Rng) -> Vec<usize> {
-        match self {
-            _ if len == 0 => Vec::new(),
-            Self::Different(count) if count >= len => (0..len).collect(),
-            Self::Different(count) => pace::each(rng.choose(len, count)).collect(),
-            Self::Repeated(count) => pace::each(0..count).map(|_| rng.below(len)).collect(),
-        }
+    pub(crate) fn ranks(self, len: usize, mut rng: Rng) -> Result<Vec<usize>, CommandError> {
+        let count = match self {
+            Self::Different(count) => count.min(len),
+            Self::Repeated(_) if len == 0 => 0,
+            Self::Repeated(count) => count,
+        };
+        ask(count * ELEMENT_BYTES)?;
+
+        Ok(match self {
+            Self::Different(_) if count == len => (0..len).collect(),
+            Self::Different(_) => pace::each(rng.choose(len, count)).collect(),
+            Self::Repeated(_) => pace::each(0..count).map(|_| rng.below(len)).collect(),
+        })
     }
 }

@@ -2,6 +2,7 @@
 
 #![forbid(unsafe_code)]
 
+use base::room::{self, Need};
 use store::Document;
 use store::KeyUsage::{Frequency, Idle};
 use store::notify::EventClass;
@@ -13,6 +14,7 @@ use store::{
 };
 
 use super::options::{is, require};
+use crate::command::working_memory::ask;
 use crate::command::{CommandError, Context};
 use crate::time::UnixMs;
 
@@ -33,6 +35,8 @@ pub(crate) fn dump(c: &mut Context<'_>) -> Done {
     let (key, db) = (c.key(1), c.session.db);
     let exists = c.shard.store.entry(db, key, c.now).is_some();
     c.count_lookup(key, exists);
+    ask(2 * c.bytes_of(key))?;
+
     match c.shard.store.stored_entry(db, key).filter(|_| exists) {
         Some(entry) => {
             let payload = entry.dump_payload();
@@ -78,7 +82,21 @@ pub(crate) fn restore(c: &mut Context<'_>) -> Done {
         0 => MAX_EXPANDED_BYTES,
         limit => limit.saturating_mul(2).clamp(MIN_EXPANDED_BYTES, MAX_EXPANDED_BYTES),
     };
-    let value = rdb::parse_payload_within(c.args.at(3), budget)?;
+
+    const MAX_EXPANSION: usize = 256;
+
+    // The decoded value is copied into the store and the journal.
+    let room = room::left(Need::Work) / (1 + c.shard.copies_of_writes());
+    let value =
+        match rdb::parse_payload_within(c.args.at(3), budget.min(room.max(room::STEP_BYTES))) {
+            // A payload that exceeds its budget counts as malformed.
+            Err(PayloadError::Format)
+                if room / MAX_EXPANSION < c.args.at(3).len() && room < budget =>
+            {
+                return Err(CommandError::NoRoom);
+            }
+            parsed => parsed?,
+        };
     let at = UnixMs(at.ok_or(CommandError::ExpireTime("restore"))? as u64);
     if ttl > 0 && at <= now {
         c.shard.store.remove(db, key, c.now);

@@ -308,11 +308,12 @@ fn reply_fields<'a>(
     let args = c.args;
     let (hash, reply) = c.read::<Hash>(c.key(1))?;
     reply.array(fields.len());
-    for n in fields {
-        match hash.and_then(|hash| hash.get(args.at(n))).filter(|_| there(args.at(n))) {
-            Some(value) => reply.bulk(value),
-            None => reply.null(),
+    reply.guarded(|reply| {
+        for n in fields {
+            match hash.and_then(|hash| hash.get(args.at(n))).filter(|_| there(args.at(n))) {
+                Some(value) => reply.bulk(value),
+                None => reply.null(),
+            }
         }
-    }
-    Ok(())
+    })
 }

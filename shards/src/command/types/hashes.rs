@@ -6,6 +6,7 @@ use store::number::{self, X87Float};
 use store::{Change, Expiry, Hash, View};
 
 use super::collections::{Pick, begin_scan, reply_scan};
+use crate::command::working_memory::ask;
 use crate::command::{CommandError, Context};
 
 type Done = Result<(), CommandError>;
@@ -48,7 +49,10 @@ pub(crate) fn hget(c: &mut Context<'_>) -> Done {
     let field = c.args.at(2);
     let (hash, reply) = c.read::<Hash>(c.key(1))?;
     match hash.and_then(|hash| hash.get(field)) {
-        Some(value) => reply.bulk(value),
+        Some(value) => {
+            ask(value.len())?;
+            reply.bulk(value);
+        }
         None => reply.null(),
     }
     Ok(())
@@ -58,13 +62,14 @@ pub(crate) fn hmget(c: &mut Context<'_>) -> Done {
     let args = c.args;
     let (hash, reply) = c.read::<Hash>(c.key(1))?;
     reply.array(args.len() - 2);
-    for field in args.from(2) {
-        match hash.and_then(|hash| hash.get(field)) {
-            Some(value) => reply.bulk(value),
-            None => reply.null(),
+    reply.guarded(|reply| {
+        for field in args.from(2) {
+            match hash.and_then(|hash| hash.get(field)) {
+                Some(value) => reply.bulk(value),
+                None => reply.null(),
+            }
         }
-    }
-    Ok(())
+    })
 }
 
 pub(crate) fn hdel(c: &mut Context<'_>) -> Done {
@@ -190,7 +195,7 @@ pub(crate) fn hrandfield(c: &mut Context<'_>) -> Done {
         return Ok(());
     };
     let pick = count.map_or(Ok(Pick::Repeated(1)), |count| Pick::of(count, values))?;
-    let ranks = pick.ranks(hash.ranks(), rng);
+    let ranks = pick.ranks(hash.ranks(), rng)?;
     let picked: Vec<_> = ranks.into_iter().filter_map(|rank| hash.nth(rank)).collect();
     if count.is_none() {
         match picked.first() {

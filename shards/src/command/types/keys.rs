@@ -7,6 +7,7 @@ use store::{EntryInfo, Hash, Key, Kind, List, Set, SortedSet, TransferMode, Valu
 
 use crate::command::cursors::KeyCursors;
 use crate::command::incremental::{self, IncrementalOp, ScanOptions};
+use crate::command::working_memory::ask;
 use crate::command::{Args, CommandError, Context, Flow};
 use crate::ids::DbId;
 use crate::session::ServerMode;
@@ -157,6 +158,7 @@ pub(crate) fn copy(c: &mut Context<'_>) -> Done {
     let there = c.shard.store.entry(c.session.db, from, c.now).is_some();
     let free = replace || c.shard.store.entry(db, to, c.now).is_none();
     if there && free {
+        ask(c.bytes_of(from))?;
         c.shard.store.transfer((c.session.db, from), (db, to), TransferMode::Copy, c.now)?;
     }
     c.reply.integer((there && free).into());

@@ -10,6 +10,7 @@ use store::number;
 use store::pace;
 use store::{Change, End, List, View};
 
+use crate::command::working_memory::ask;
 use crate::command::{CommandError, Context};
 
 type Done = Result<(), CommandError>;
@@ -52,12 +53,16 @@ fn take(c: &mut Context<'_>, key: usize, end: End, count: usize) -> Done {
         let count = count.min(len);
         let ranks = if end == End::Left { 0..count } else { len - count..len };
         reply.array(count);
-        list.view().walk(ranks.clone(), end, |element| {
-            reply.bulk(element);
-            true
-        });
+        reply.guarded(|reply| {
+            list.view().walk(ranks.clone(), end, |element| {
+                reply.bulk(element);
+                true
+            });
+        })?;
+
         list.remove(ranks);
-    })
+        Ok(())
+    })?
 }
 
 fn pop(c: &mut Context<'_>, end: End) -> Done {
@@ -75,11 +80,15 @@ fn pop(c: &mut Context<'_>, end: End) -> Done {
     }
     c.change_and_reply(key, |list: &mut Change<'_, List>, reply| {
         match list.view().end(end) {
-            Some(element) => reply.bulk(&element),
+            Some(element) => {
+                ask(element.len())?;
+                reply.bulk(&element);
+            }
             None => reply.null(),
         }
         list.pop(end);
-    })
+        Ok(())
+    })?
 }
 
 pub(crate) fn lpop(c: &mut Context<'_>) -> Done {
@@ -264,6 +273,9 @@ fn search(c: &Context<'_>) -> Result<Search, CommandError> {
 pub(crate) fn lpos(c: &mut Context<'_>) -> Done {
     let (Search { mut skip, from, count, max_len }, wanted) = (search(c)?, c.args.at(2));
     let (list, reply) = c.read::<List>(c.key(1))?;
+    let max_found = list.map_or(0, View::<List>::len).min(count.unwrap_or(1));
+    ask(max_found * size_of::<usize>())?;
+
     let (mut seen, mut found) = (0, Vec::new());
     if let Some(list) = list {
         let len = list.len();
@@ -299,6 +311,8 @@ pub(crate) fn move_element(
     let (from, to) = (c.key(from), c.key(to));
     let (list, reply) = c.read::<List>(from)?;
     let Some(element) = list.and_then(|list| list.end(taken)) else { return Ok(false) };
+    // The reply, the moved element, the destination and the journal each have a copy.
+    ask(5 * element.len())?;
     reply.bulk(&element);
     let element = element.to_vec();
     c.read::<List>(to)?;

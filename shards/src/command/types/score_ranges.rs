@@ -10,6 +10,7 @@ use store::number;
 use store::{Change, Edge, SortedSet, View};
 
 use super::lists::ranks;
+use crate::command::working_memory::{ELEMENT_BYTES, ask};
 use crate::command::{CommandError, Context};
 
 type Done = Result<(), CommandError>;
@@ -199,12 +200,16 @@ pub(crate) fn zrangestore(c: &mut Context<'_>) -> Done {
     c.expect::<SortedSet>(2..3)?;
     let (db, mut members) = (c.session.db, Vec::new());
     if let Some(source) = c.shard.store.peek::<SortedSet>(db, c.key(2), c.now) {
-        source.walk(query.ranks(source), false, |member, score| {
+        let ranks = query.ranks(source);
+        ask(ranks.len() * ELEMENT_BYTES)?;
+        source.walk(ranks, false, |member, score| {
             members.push((score, member));
             true
         });
     }
     let count = members.len();
+    c.ask_to_collect(count, members.iter().map(|(_, member)| member.len()))?;
+
     let stored = c.build(|set: &mut Change<'_, SortedSet>| set.fill(members));
     c.shard.store.replace(db, c.key(1), stored, c.now)?;
     c.reply.count(count);

@@ -7,6 +7,7 @@ use store::pace;
 use store::{Change, Element, Set, View};
 
 use super::collections::{Pick, begin_scan, reply_scan};
+use crate::command::working_memory::{ELEMENT_BYTES, ask};
 use crate::command::{CommandError, Context};
 
 type Done = Result<(), CommandError>;
@@ -84,10 +85,19 @@ pub(crate) fn spop(c: &mut Context<'_>) -> Done {
         return Err(CommandError::Syntax);
     }
     let count = if c.args.len() > 2 { Some(c.positive(2)?) } else { None };
-    let (key, rng) = (c.key(1), c.rng());
+    let key = c.key(1);
+    let rng = c.rng();
+    // The picked members are copied, and then go into the reply and the journal.
+    let copies = 1 + c.shard.copies_of_writes();
+
     c.change_and_reply(key, |set: &mut Change<'_, Set>, reply| {
-        let ranks = Pick::Different(count.unwrap_or(1)).ranks(set.view().len(), rng);
+        let ranks = Pick::Different(count.unwrap_or(1)).ranks(set.view().len(), rng)?;
         let all = set.view();
+        if ranks.len() > 1 {
+            let members = ranks.iter().filter_map(|rank| all.nth(*rank));
+            ask(members.map(|member| copies * member.len() + ELEMENT_BYTES).sum())?;
+        }
+
         let picked: Vec<Box<[u8]>> =
             ranks.into_iter().filter_map(|rank| all.nth(rank)).map(|it| Box::from(&*it)).collect();
         match (count, picked.first()) {
@@ -101,7 +111,8 @@ pub(crate) fn spop(c: &mut Context<'_>) -> Done {
         for member in picked {
             set.remove(&member);
         }
-    })
+        Ok(())
+    })?
 }
 
 pub(crate) fn srandmember(c: &mut Context<'_>) -> Done {
@@ -112,7 +123,7 @@ pub(crate) fn srandmember(c: &mut Context<'_>) -> Done {
     let pick = count.map_or(Ok(Pick::Repeated(1)), |count| Pick::of(count, false))?;
     let rng = c.rng();
     let (set, reply) = c.read::<Set>(c.key(1))?;
-    let ranks = pick.ranks(set.map_or(0, View::<Set>::len), rng);
+    let ranks = pick.ranks(set.map_or(0, View::<Set>::len), rng)?;
     if count.is_some() {
         reply.array(ranks.len());
     } else if ranks.is_empty() {
@@ -156,7 +167,19 @@ enum Combine {
 impl Combine {
     /// Computes the members of the intersection, union or difference of `sets`, up to `max` of
     /// them. A missing key counts as an empty set.
-    fn members<'a>(self, sets: &[Option<View<'a, Set>>], max: usize) -> Vec<Element<'a>> {
+    fn members<'a>(
+        self,
+        sets: &[Option<View<'a, Set>>],
+        max: usize,
+    ) -> Result<Vec<Element<'a>>, CommandError> {
+        let mut lengths = sets.iter().map(|set| set.map_or(0, View::<Set>::len));
+        let max_count = match self {
+            Self::Inter => lengths.min().unwrap_or(0),
+            Self::Union => lengths.sum(),
+            Self::Diff => lengths.next().unwrap_or(0),
+        };
+        ask(max_count.min(max) * 2 * size_of::<Element<'_>>())?;
+
         let mut members = Vec::new();
         let has = |set: &Option<View<'a, Set>>, member: &[u8]| {
             pace::item();
@@ -172,7 +195,7 @@ impl Combine {
             });
         };
         match self {
-            Self::Inter => return intersection(sets, max),
+            Self::Inter => return Ok(intersection(sets, max)),
             Self::Union => {
                 for (n, set) in sets.iter().enumerate() {
                     take(set, &|member| !sets[..n].iter().any(|set| has(set, member)));
@@ -182,7 +205,7 @@ impl Combine {
                 take(&sets[0], &|member| !sets[1..].iter().any(|set| has(set, member)));
             }
         }
-        members
+        Ok(members)
     }
 }
 
@@ -216,7 +239,7 @@ fn combine(c: &mut Context<'_>, how: Combine) -> Done {
     c.expect::<Set>(keys.clone())?;
     let (store, db, now) = (&c.shard.store, c.session.db, c.now);
     let sets: Vec<_> = keys.map(|n| store.peek(db, c.key(n), now)).collect();
-    let members = how.members(&sets, usize::MAX);
+    let members = how.members(&sets, usize::MAX)?;
     c.reply.set(members.len());
     members.iter().for_each(|member| c.reply.bulk(member));
     pace::free(members);
@@ -226,7 +249,17 @@ fn combine(c: &mut Context<'_>, how: Combine) -> Done {
 fn combine_and_store(c: &mut Context<'_>, how: Combine) -> Done {
     let keys = 2..c.args.len();
     c.expect::<Set>(keys.clone())?;
-    let sets = c.views::<Set>(keys);
+    let sets = c.views::<Set>(keys.clone());
+
+    let mut members = Vec::new();
+    if how == Combine::Union {
+        let count: usize = sets.iter().flatten().map(|set| set.len()).sum();
+        c.ask_to_store(keys.map(|n| c.bytes_of(c.key(n))).sum(), count * ELEMENT_BYTES)?;
+    } else {
+        members = how.members(&sets, usize::MAX)?;
+        c.ask_to_collect(members.len(), members.iter().map(|member| member.len()))?;
+    }
+
     let mut count = 0;
     let set: Set = c.build(|set: &mut Change<'_, Set>| {
         let mut add = |member: &[u8]| {
@@ -236,9 +269,11 @@ fn combine_and_store(c: &mut Context<'_>, how: Combine) -> Done {
         match how {
             // Adding finds the duplicates, so they need no lookup beforehand.
             Combine::Union => sets.iter().flatten().for_each(|set| set.walk(&mut add)),
-            _ => how.members(&sets, usize::MAX).iter().for_each(|member| _ = add(member)),
+            _ => members.iter().for_each(|member| _ = add(member)),
         }
     });
+    drop(members);
+
     c.shard.store.replace(c.session.db, c.key(1), set, c.now)?;
     c.reply.count(count);
     Ok(())
@@ -291,7 +326,7 @@ pub(crate) fn sintercard(c: &mut Context<'_>) -> Done {
     )?;
     let max = limit_at(c, keys.end)?;
     c.expect::<Set>(keys.clone())?;
-    let count = Combine::Inter.members(&c.views(keys), max).len();
+    let count = Combine::Inter.members(&c.views(keys), max)?.len();
     c.reply.count(count);
     Ok(())
 }

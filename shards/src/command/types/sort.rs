@@ -15,6 +15,7 @@ use store::pace;
 use store::{Change, End, Hash, Key, Kind, List, MAX_VALUE_BYTES, Set, SortedSet};
 
 use super::options::{is, require};
+use crate::command::working_memory::{ELEMENT_BYTES, ask};
 use crate::command::{Args, CommandError, CommandSpec, Context, Flags};
 use crate::reply::Reply;
 use crate::slot::slot_of;
@@ -124,6 +125,8 @@ impl<'a> Options<'a> {
         elements: &Column,
         weights: Option<&Column>,
     ) -> Result<Column, CommandError> {
+        ask(elements.len() * size_of::<SortRow<'_>>() + 2 * elements.memory())?;
+
         let mut rows = Vec::with_capacity(elements.len());
         for (row, element) in elements.strings().enumerate() {
             let weight = weights.map(|weights| weights.get(row));
@@ -211,12 +214,15 @@ fn elements(
     let key = c.key(1);
     let mut all = Column::default();
     let kind = c.shard.store.entry(c.session.db, key, c.now).map_or(Kind::List, |entry| entry.kind);
+    let mut has_room = true;
     let mut add = |element: &[u8]| {
-        all.push(Some(element));
-        true
+        has_room = has_room && all.try_push(Some(element));
+        has_room
     };
     if kind == Kind::Set {
         c.read::<Set>(key)?.0.into_iter().for_each(|set| set.walk(&mut add));
+        has_room.then_some(()).ok_or(CommandError::NoRoom)?;
+        ask(all.memory() + all.len() * ELEMENT_BYTES)?;
 
         if !needs_order && range(all.len()) == (0..all.len()) {
             return Ok(all);
@@ -234,6 +240,10 @@ fn elements(
     } else if let Some(list) = c.read::<List>(key)?.0.filter(|list| !range(list.len()).is_empty()) {
         list.walk(range(list.len()), End::Left, &mut add);
     }
+    has_room.then_some(()).ok_or(CommandError::NoRoom)?;
+
+    // The page is a copy of the column.
+    ask(all.memory())?;
     Ok(all)
 }
 
@@ -256,7 +266,8 @@ impl FetchBudget {
         value: Option<&[u8]>,
         column: &mut Column,
     ) -> Result<(), CommandError> {
-        self.count(value).map(|()| column.push(value))
+        self.count(value)?;
+        column.try_push(value).then_some(()).ok_or(CommandError::NoRoom)
     }
 }
 
@@ -347,6 +358,8 @@ fn reply_elements(c: &mut Context<'_>, options: &Options<'_>) -> Result<(), Comm
     };
     elements.strings().try_for_each(|element| budget.count(Some(element)))?;
     c.reply.array(elements.len());
+    // The client's shard copies the elements, and sorts them again.
+    ask(4 * elements.memory())?;
     elements.strings().for_each(|element| c.reply.bulk(element));
     Ok(())
 }
@@ -356,6 +369,7 @@ fn reply_elements(c: &mut Context<'_>, options: &Options<'_>) -> Result<(), Comm
 fn reply_fetched(c: &mut Context<'_>) -> Result<(), CommandError> {
     let args = c.args;
     let values = fetch(c, &[args.at(1)], &args.from(2).collect())?;
+    ask(3 * values.memory())?;
     reply_column(c.reply, &values);
     Ok(())
 }
@@ -384,8 +398,8 @@ pub(crate) fn sort(c: &mut Context<'_>) -> Result<(), CommandError> {
     }
 
     if let Some(n) = options.destination {
+        c.ask_to_store(values.memory(), 0)?;
         return store(c, c.key(n), values.strings());
     }
-    reply_column(c.reply, &values);
-    Ok(())
+    c.reply.guarded(|reply| reply_column(reply, &values))
 }

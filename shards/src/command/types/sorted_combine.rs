@@ -9,6 +9,7 @@ use store::pace;
 use store::{Change, Element, Hasher, Key, Kind, Set, SortedSet, Store, View, sort_members};
 
 use super::sets::limit_at;
+use crate::command::working_memory::{ELEMENT_BYTES, ask};
 use crate::command::{CommandError, Context};
 use crate::ids::DbId;
 use crate::time::Now;
@@ -231,7 +232,15 @@ fn combined<'a>(
     hasher: &Hasher,
     how: Combine,
     options: &Options,
-) -> Scored<'a> {
+) -> Result<Scored<'a>, CommandError> {
+    let mut lengths = sources.iter().map(|source| source.len());
+    let max_count = match how {
+        Combine::Inter => lengths.min().unwrap_or(0),
+        Combine::Union => lengths.sum(),
+        Combine::Diff => lengths.next().unwrap_or(0),
+    };
+    ask(max_count * ELEMENT_BYTES)?;
+
     let mut result = Scored::new();
     match how {
         Combine::Union => result = unite(sources, hasher, options),
@@ -249,14 +258,14 @@ fn combined<'a>(
             true
         }),
     }
-    result
+    Ok(result)
 }
 
 fn reply_combined(c: &mut Context<'_>, how: Combine) -> Done {
     let keys = keys(c, 1)?;
     let options = Options::parse(c, &keys, how, true)?;
     let sources = sources(&c.shard.store, c.session.db, keys.map(|n| c.key(n)), c.now);
-    let members = combined(&sources, c.shard.hasher(), how, &options);
+    let members = combined(&sources, c.shard.hasher(), how, &options)?;
     let mut result = borrowed(&members);
     sort_members(&mut result);
     c.reply.pairs(result.len(), options.scores);
@@ -276,8 +285,10 @@ fn store_combined(c: &mut Context<'_>, how: Combine) -> Done {
     let keys = keys(c, 2)?;
     let options = Options::parse(c, &keys, how, false)?;
     let sources = sources(&c.shard.store, c.session.db, keys.map(|n| c.key(n)), c.now);
-    let members = combined(&sources, c.shard.hasher(), how, &options);
+    let members = combined(&sources, c.shard.hasher(), how, &options)?;
     let count = members.len();
+    c.ask_to_collect(count, members.iter().map(|(_, member)| member.len()))?;
+
     let result = c.build(|set: &mut Change<'_, SortedSet>| set.fill(borrowed(&members)));
     pace::free(members);
     c.shard.store.replace(c.session.db, c.key(1), result, c.now)?;

@@ -219,14 +219,18 @@ fn pop(c: &mut Context<'_>, highest: bool) -> Done {
             Some(_) => reply.pairs(ranks.len(), true),
             None => reply.array(2 * ranks.len()),
         }
-        set.view().walk(ranks.clone(), highest, |member, score| {
-            reply.pair(count.is_some());
-            reply.bulk(member);
-            reply.double(score);
-            true
-        });
+        reply.guarded(|reply| {
+            set.view().walk(ranks.clone(), highest, |member, score| {
+                reply.pair(count.is_some());
+                reply.bulk(member);
+                reply.double(score);
+                true
+            });
+        })?;
+
         set.remove_ranks(ranks);
-    })
+        Ok(())
+    })?
 }
 
 pub(crate) fn zpopmin(c: &mut Context<'_>) -> Done {
@@ -254,14 +258,18 @@ pub(crate) fn pop_first(
         c.change_and_reply(c.key(key), |set: &mut Change<'_, SortedSet>, reply| {
             let ranks = lowest(set.view().len(), count, highest);
             reply.array(ranks.len());
-            set.view().walk(ranks.clone(), highest, |member, score| {
-                reply.array(2);
-                reply.bulk(member);
-                reply.double(score);
-                true
-            });
+            reply.guarded(|reply| {
+                set.view().walk(ranks.clone(), highest, |member, score| {
+                    reply.array(2);
+                    reply.bulk(member);
+                    reply.double(score);
+                    true
+                });
+            })?;
+
             set.remove_ranks(ranks);
-        })?;
+            Ok::<(), CommandError>(())
+        })??;
         return Ok(true);
     }
     Ok(false)
@@ -298,7 +306,7 @@ pub(crate) fn zrandmember(c: &mut Context<'_>) -> Done {
         (None, _) | (_, None) => Pick::Repeated(1),
         (Some(_), Some(count)) => Pick::of(count, scores)?,
     };
-    let ranks = pick.ranks(set.map_or(0, View::<SortedSet>::len), rng);
+    let ranks = pick.ranks(set.map_or(0, View::<SortedSet>::len), rng)?;
     match count {
         Some(_) => reply.pairs(ranks.len(), scores),
         None if ranks.is_empty() => reply.null(),

@@ -8,9 +8,9 @@ use store::number;
 use store::pace;
 use store::{Expiry, Key, MAX_VALUE_BYTES, NewValue, Value, WrongKind};
 
-use super::bitmaps::UNCHECKED_GROWTH_BYTES;
 use super::comparison::Comparison;
 use super::expiry::{ExpiryOption, parse_expiry};
+use crate::command::working_memory::{ELEMENT_BYTES, ask};
 use crate::command::{CommandError, Context};
 
 type Done = Result<(), CommandError>;
@@ -273,6 +273,9 @@ pub(crate) fn mget(c: &mut Context<'_>) -> Done {
     /// Expected size of one value in a reply with many values, such as MGET's. Reserving this much
     /// per value avoids reallocating the reply buffer.
     const TYPICAL_BYTES: usize = 80;
+    // Short values do not ask one by one.
+    ask(c.args.len() * ELEMENT_BYTES)?;
+
     c.reply.bytes.reserve(TYPICAL_BYTES * (c.args.len() - 1).min(1024));
     c.reply.array(c.args.len() - 1);
     c.for_each_key(1, |c, _, key| {
@@ -358,11 +361,7 @@ pub(crate) fn setrange(c: &mut Context<'_>) -> Done {
     }
 
     // As in Redis, the padding may pass `maxmemory`. It must fit into the node's memory.
-    let padding = offset.saturating_sub(old_len);
-    if padding > UNCHECKED_GROWTH_BYTES && c.shard.exceeds_free_memory(padding as u64) {
-        c.shard.stats.refused_out_of_memory.add(1);
-        return Err(CommandError::OutOfMemory);
-    }
+    c.ask_to_store(0, offset.saturating_sub(old_len))?;
 
     let len = c.shard.store.write_at(c.session.db, key, offset, part, c.now)?;
     c.reply.count(len);

@@ -122,7 +122,13 @@ impl Group {
                 out.array(keys as usize);
                 for _ in pace::each(0..keys) {
                     let Some(part) = self.next_part() else { continue };
+                    let mark = out.mark();
                     part.replies.copy_next(unpacker, out);
+
+                    // A value is an error only if its shard has lacked room.
+                    if out.is_error_since(mark) {
+                        self.cursor.rejection = Some(crate::command::CommandError::NO_ROOM);
+                    }
                 }
             }
             Shape::EachKey { keys, .. } => self.write_total(spec, keys, out),

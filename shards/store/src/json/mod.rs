@@ -79,6 +79,9 @@ pub enum JsonError {
     /// The document would exceed [`MAX_BYTES`], or a text [`MAX_TEXT_BYTES`].
     #[error("a JSON document is limited to 128 MiB, and a reply to 512 MiB")]
     TooLarge,
+    /// The node has no room for the matches of a path, or for a text.
+    #[error("not enough memory")]
+    NoRoom,
 }
 
 impl Json {

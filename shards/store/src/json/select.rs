@@ -13,6 +13,10 @@ const STEPS_PER_BYTE: usize = 3;
 /// Steps of a JSONPath query's work budget that each match costs for its memory, in addition to its
 /// depth in the document.
 const MATCH_COST: usize = 4;
+/// The memory of a match, and of what a command derives from it.
+const MATCH_BYTES: usize = 256;
+/// Number of matches that need no room.
+const UNCHECKED_MATCHES: usize = 256;
 /// Estimated time of one step of the budget.
 const NS_PER_STEP: u64 = 60;
 
@@ -147,6 +151,9 @@ impl<'j> Selection<'j> {
                 continue;
             }
             self.spend(MATCH_COST + location.len() / 8)?;
+            if out.len() >= UNCHECKED_MATCHES && !base::room::take(MATCH_BYTES) {
+                return Err(JsonError::NoRoom);
+            }
             pace::push(out, Match { location: [location, &[position]].concat(), value: child });
         }
         Ok(())

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use base::room;
 use serde::de::{self, DeserializeSeed, MapAccess, SeqAccess, Visitor};
 
 use super::members::Member;
@@ -184,7 +185,7 @@ impl<'a> TextWriter<'a> {
             Json::Integer(number) => self.scalar(number),
             Json::Unsigned(number) => self.scalar(number),
             Json::Float(number) => self.scalar(number),
-            Json::String(text) => self.scalar(&**text),
+            Json::String(text) => self.ask(text.len()).and_then(|()| self.scalar(&**text)),
             Json::Array(items) => self.array(items.iter()),
             Json::Object(members) => {
                 self.object(members.iter().map(|(name, value)| (&**name, value)), Self::value)
@@ -225,6 +226,7 @@ impl<'a> TextWriter<'a> {
         self.depth += 1;
         for item in items {
             pace::lookup();
+            self.ask(size_of::<Json>())?;
             pace::keep_room(&mut self.out);
             self.out.extend((!std::mem::take(&mut is_empty)).then_some(b','));
             self.new_line()?;
@@ -235,6 +237,18 @@ impl<'a> TextWriter<'a> {
             self.new_line()?;
         }
         self.raw(&[close])
+    }
+
+    /// Asks for room before a long text of a reply grows by about `len` bytes.
+    #[inline]
+    fn ask(&self, len: usize) -> Result<(), JsonError> {
+        let is_exempt = self.out.len() + len < room::STEP_BYTES || self.max_len == usize::MAX;
+
+        if is_exempt || room::take(len + pace::growth_copy(&self.out, len)) {
+            Ok(())
+        } else {
+            Err(JsonError::NoRoom)
+        }
     }
 
     fn new_line(&mut self) -> Result<(), JsonError> {

@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 use base::ids::DbId;
+use base::room::{self, Need};
 use base::time::{Now, UnixMs};
 
 use super::ItemMeta;
@@ -314,6 +315,10 @@ impl Store {
         now: Now,
     ) -> Result<(), Box<MovedEntry>> {
         let by_name = self.record_by_name(source, (db, key), &lifted);
+        if by_name.is_none() && !self.has_room_to_journal(&lifted) {
+            return Err(Box::new(lifted));
+        }
+
         let suspended = self.recorder.take_if(|_| by_name.is_some());
         let outcome = self.put_lifted(db, key, lifted, now);
         if let Some((mut recorder, record)) = suspended.zip(by_name) {
@@ -323,6 +328,16 @@ impl Store {
             self.recorder = Some(recorder);
         }
         outcome
+    }
+
+    /// Whether the node has room for the copies that the journal and the replicas need of a moved value.
+    pub fn has_room_to_journal(&self, lifted: &MovedEntry) -> bool {
+        const COPIES: usize = 3;
+        let bytes = lifted.value.bytes();
+
+        bytes < room::STEP_BYTES
+            || self.recorder.is_none()
+            || room::claim(Need::Work, COPIES * bytes)
     }
 
     /// The record that journals a transfer without the value's contents, if that is allowed.

@@ -204,9 +204,23 @@ pub(in crate::resp_server) struct Batch {
     pub(in crate::resp_server) large_requests: Vec<SlowCommand>,
     /// Whether parsing has stopped at the batch's capacity, so that the last pipeline may continue.
     pub(in crate::resp_server) is_cut: bool,
+    /// The size of the largest request that has been discarded in this turn; 0 if none has.
+    pub(in crate::resp_server) refused_bytes: usize,
 }
 
 impl Batch {
+    /// Gives up the incomplete request of `conn`, for which the node has no room. Its reply is `-OOM`.
+    #[cold]
+    pub(in crate::resp_server) fn discard_request(&mut self, conn: &mut Conn) -> bool {
+        let bytes = conn.input.held() + conn.input.large.as_ref().map_or(0, |it| it.missing());
+        let is_discarded = conn.input.discard_request();
+
+        if is_discarded {
+            self.refused_bytes = self.refused_bytes.max(bytes);
+        }
+        is_discarded
+    }
+
     #[inline]
     pub(in crate::resp_server) fn is_full(&self) -> bool {
         self.entries.len() >= BATCH_MAX

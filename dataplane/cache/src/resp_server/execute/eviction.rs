@@ -3,6 +3,9 @@
 #![forbid(unsafe_code)]
 
 use driver::Driver;
+use replication::millis;
+use shards::room::STEP_BYTES;
+use shards::time::Nanos;
 
 use crate::resp_server::RespServer;
 use crate::shard::Context;
@@ -10,6 +13,8 @@ use crate::shard::Context;
 /// Maximum number of keys evicted in one event loop iteration while the node is above `maxmemory`:
 /// about 100 us.
 const EVICTIONS_PER_TURN: usize = 128;
+/// How long eviction makes room after a refused write.
+const REFUSAL_TIME: Nanos = millis(100);
 
 /// The progress of eviction, as of the last event loop iteration.
 #[derive(Debug, Default)]
@@ -19,13 +24,23 @@ pub(in crate::resp_server) struct EvictionProgress {
     /// Node memory usage below which paused writers resume; set only while eviction is behind. This
     /// lets writers make progress while a lowered limit is approached, without memory growing.
     resume_below: Option<u64>,
+    /// Whether writers wait until evicted keys have returned their memory to the node.
+    awaits_room: bool,
+    /// A write that has been refused, while eviction makes room for the next of its size.
+    refused: Option<RefusedWrite>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct RefusedWrite {
+    bytes: usize,
+    at: Nanos,
 }
 
 impl EvictionProgress {
     /// Whether eviction lags behind writes, so that a connection must pause after each write until
     /// it catches up.
     pub(in crate::resp_server) fn is_behind(&self) -> bool {
-        self.resume_below.is_some()
+        self.resume_below.is_some() || self.awaits_room
     }
 }
 
@@ -41,14 +56,42 @@ impl RespServer {
     #[inline(never)]
     fn step_eviction<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         self.eviction.has_work = cx.shard.evict_excess(EVICTIONS_PER_TURN, cx.now);
+        self.ask_for_room(cx);
+
         let used = cx.shard.eviction_backlog();
         match (self.eviction.resume_below, used) {
             (None, _) => self.eviction.resume_below = used,
             (Some(threshold), Some(used)) if used >= threshold => {}
             (Some(_), _) => {
                 self.eviction.resume_below = used;
-                self.resume_writers(cx);
+                if !self.eviction.awaits_room {
+                    self.resume_writers(cx);
+                }
             }
+        }
+    }
+
+    /// Has the ceiling of a cache that evicts lowered while its writes lack room.
+    fn ask_for_room<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let now = cx.now.mono;
+        let eviction = &mut self.eviction;
+        let pressure = &cx.node[0].memory_pressure;
+
+        let bytes =
+            std::mem::take(&mut self.batch.refused_bytes).max(cx.shard.refused_bytes.take());
+        if bytes > 0 && cx.shard.can_make_room(bytes) {
+            eviction.refused = Some(RefusedWrite { bytes, at: now });
+        }
+        eviction.refused.take_if(|refused| now.since(refused.at) > REFUSAL_TIME);
+        if let Some(refused) = eviction.refused {
+            pressure.want_room(refused.bytes);
+        }
+
+        let awaited = std::mem::replace(&mut eviction.awaits_room, cx.shard.awaits_room());
+        if eviction.awaits_room {
+            pressure.want_room(STEP_BYTES);
+        } else if awaited {
+            self.resume_writers(cx);
         }
     }
 }

@@ -11,6 +11,7 @@ use driver::conn::{Pool, ReceivePath};
 use driver::{ConnKey, Driver};
 use shards::command::Framer;
 use shards::command::Span;
+use shards::room;
 use store::{Blob, BlobBuilder, BlobSource};
 
 use super::backlog::Backlog;
@@ -119,6 +120,12 @@ impl Input {
     /// Whether no input is buffered, so that the next byte starts a request.
     #[inline]
     pub(in crate::resp_server) fn is_empty(&self) -> bool {
+        self.can_parse_in_place() && !self.parser.is_discarding()
+    }
+
+    /// Whether the parser needs no earlier byte for the next ones.
+    #[inline]
+    pub(in crate::resp_server) fn can_parse_in_place(&self) -> bool {
         self.unread.is_empty()
             && self.large.is_none()
             && self.backlog.is_empty()
@@ -169,6 +176,31 @@ impl Input {
             self.spans.push(Span::ELSEWHERE);
             self.parser.large_done(self.unread.len(), has_crlf);
         }
+    }
+
+    /// Whether the node has room for `len` more bytes, and for the rest of a large argument.
+    #[inline]
+    pub(in crate::resp_server) fn has_room_for(&self, len: usize) -> bool {
+        match &self.large {
+            Some(large) => room::take(large.missing),
+            None if self.unread.len() < room::STEP_BYTES => true,
+            // The spans of short arguments take more than their text.
+            None => room::take(3 * len + store::pace::growth_copy(&self.unread, len)),
+        }
+    }
+
+    /// Frees the incomplete request, and lets the parser skip its rest. Returns `false` if there is none.
+    #[cold]
+    pub(in crate::resp_server) fn discard_request(&mut self) -> bool {
+        let taken = self.large.as_ref().map_or(0, |it| it.taken() + LINE_END.len() - it.line_end);
+        if !self.parser.discard(taken) {
+            return false;
+        }
+
+        self.large = None;
+        self.spans = Vec::new();
+        self.blobs = Vec::new();
+        true
     }
 
     /// Drops the first `executed` bytes. No batched request may still reference `unread`.

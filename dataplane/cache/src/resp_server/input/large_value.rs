@@ -5,6 +5,7 @@
 use std::io;
 
 use driver::{ConnKey, Driver};
+use shards::room::{self, Need};
 
 use crate::resp_server::RespServer;
 use crate::shard::Context;
@@ -44,7 +45,15 @@ impl RespServer {
             conn.input.path.set_direct(cx.driver, key, false);
             return Ok(());
         };
-        let len = large.read_from(cx.driver, key) as u64;
+
+        // One read can take megabytes.
+        if !room::claim(Need::Work, large.missing()) && self.batch.discard_request(conn) {
+            conn.input.path.set_direct(cx.driver, key, false);
+            return self.after_append(cx, key);
+        }
+        let len = conn.input.large.as_mut().map_or(0, |it| it.read_from(cx.driver, key)) as u64;
+        room::release();
+
         store::pace::bytes(len as usize);
         conn.received += len;
         conn.session.last_seen = cx.now;

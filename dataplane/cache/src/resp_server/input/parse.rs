@@ -5,6 +5,7 @@
 use driver::ConnKey;
 use driver::conn::Pool;
 use shards::command::{Args, CommandSpec, Flags, Group, Shard, Span, large_request};
+use shards::room;
 use shards::settings::Settings;
 use store::{BlobSource, EntryHint, KeyHash};
 
@@ -147,7 +148,12 @@ impl RequestParser<'_> {
                 self.batch.unquoted.push(bytes);
             }
             Ok(Step::Large { start, len }) => return self.large(conn, bytes, start, len, source),
-            Ok(Step::More) => return false,
+            Ok(Step::More) => {
+                if input.parser.is_discarding() {
+                    conn.consumed = input.parser.position();
+                }
+                return false;
+            }
             Err(fault) => self.batch.put_fault(conn, Fault::Protocol(fault), origin),
         }
         true
@@ -234,7 +240,7 @@ impl RequestParser<'_> {
         self.batch.blobs.len() as u32
     }
 
-    /// Starts receiving a large argument. Returns `true` if it is already complete.
+    /// Starts receiving a large argument. Returns `true` if parsing can go on.
     fn large(
         &mut self,
         conn: &mut Conn,
@@ -247,6 +253,10 @@ impl RequestParser<'_> {
             let origin = self.batch.origin(conn.key, source);
             self.batch.put_fault(conn, Fault::TooLong, origin);
             return false;
+        }
+        if !room::take(len) {
+            self.batch.refused_bytes = self.batch.refused_bytes.max(conn.input.held() + len);
+            return conn.input.discard_request();
         }
         let Some(mut large) = Large::new(len, self.blobs) else {
             let origin = self.batch.origin(conn.key, source);

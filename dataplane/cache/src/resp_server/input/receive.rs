@@ -69,7 +69,7 @@ impl RespServer {
             }
             conn.session.last_seen = cx.now;
             let bytes = cx.driver.bytes(recv_buffer);
-            let fresh = conn.input.is_empty();
+            let fresh = conn.input.can_parse_in_place();
             if conn.input.parser.position() == 0 || !fresh {
                 conn.received += bytes.len() as u64;
             }
@@ -151,6 +151,9 @@ impl RespServer {
             }
             self.limit_input(cx, key);
             return Ok(());
+        }
+        if !conn.input.has_room_for(bytes.len()) {
+            self.batch.discard_request(conn);
         }
         if !conn.input.append(&mut self.pool, bytes) {
             return Ok(());

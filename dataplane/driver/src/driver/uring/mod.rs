@@ -250,7 +250,9 @@ impl Driver for Uring {
     }
 
     fn connect(&mut self, to: SocketAddr) -> io::Result<ConnKey> {
-        self.start_connect(net::client_socket(to, true)?, &to, None)
+        let fd = net::client_socket(to, true)?;
+        net::buffer_limits::apply(std::os::fd::AsFd::as_fd(&fd));
+        self.start_connect(fd, &to, None)
     }
 
     fn connect_for_request(&mut self, to: SocketAddr) -> io::Result<ConnKey> {

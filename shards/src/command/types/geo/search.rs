@@ -9,6 +9,7 @@ use super::geohash::{Point, Shape};
 use super::polygon::Polygon;
 use super::{Done, parse_point, parse_unit, reply_distance, reply_point};
 use crate::command::types::options::require;
+use crate::command::working_memory::{ELEMENT_BYTES, ask};
 use crate::command::{CommandError, Context, Flags};
 use crate::reply::Reply;
 
@@ -146,7 +147,7 @@ impl<'a> Query<'a> {
         if let (Some(set), Some(polygon)) = (set, &self.polygon) {
             let center = polygon.centroid();
             let distance = |point| polygon.contains(point).then(|| center.distance(point));
-            return Ok(self.collect(set, polygon.score_ranges(), distance));
+            return self.collect(set, polygon.score_ranges(), distance);
         }
         let (Some(set), Some(center), Some((shape, unit))) = (set, self.center, self.shape) else {
             return Ok(Vec::new());
@@ -161,7 +162,7 @@ impl<'a> Query<'a> {
             })?),
         };
         let distance = |point| Some(shape.distance_within(center, point)? / unit);
-        Ok(self.collect(set, shape.score_ranges(center), distance))
+        self.collect(set, shape.score_ranges(center), distance)
     }
 
     /// Returns the sorted set members with scores in `ranges` that lie in the search area, as
@@ -171,12 +172,15 @@ impl<'a> Query<'a> {
         set: View<'s, SortedSet>,
         ranges: Vec<std::ops::Range<f64>>,
         distance: impl Fn(Point) -> Option<f64>,
-    ) -> Vec<Match<'s>> {
+    ) -> Result<Vec<Match<'s>>, CommandError> {
         let mut found = Vec::new();
         let limit = self.count.filter(|_| self.takes_any).unwrap_or(usize::MAX);
         for scores in ranges {
             let rank = |score| set.before(Edge::Score { score, behind: false });
-            set.walk(rank(scores.start)..rank(scores.end), false, |member, score| {
+            let ranks = rank(scores.start)..rank(scores.end);
+            ask((found.len() + ranks.len()).min(limit) * ELEMENT_BYTES)?;
+
+            set.walk(ranks, false, |member, score| {
                 pace::lookup();
                 if let Some(distance) = distance(Point::from_score(score)) {
                     found.push(Match { member, score, distance });
@@ -192,7 +196,7 @@ impl<'a> Query<'a> {
             None => {}
         }
         found.truncate(self.count.unwrap_or(usize::MAX));
-        found
+        Ok(found)
     }
 
     fn reply(&self, reply: &mut Reply, found: &[Match<'_>]) {
@@ -222,9 +226,10 @@ impl<'a> Query<'a> {
         self.parse_options(c, options)?;
         let found = self.find(c.shard.store.peek(db, key, c.now))?;
         let Some(destination) = self.destination.map(|n| c.key(n)) else {
-            self.reply(c.reply, &found);
-            return Ok(());
+            return c.reply.guarded(|reply| self.reply(reply, &found));
         };
+        c.ask_to_collect(found.len(), found.iter().map(|it| it.member.len()))?;
+
         let scored = |it: &Match<'_>| if self.stores_distance { it.distance } else { it.score };
         let members = pace::each(&found).map(|it| (scored(it), it.member)).collect();
         let (count, result) =

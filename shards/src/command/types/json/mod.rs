@@ -8,6 +8,7 @@ pub(crate) mod documents;
 pub(crate) mod edits;
 pub(crate) mod reads;
 
+use base::room::{self, Need};
 use store::json::{Json, JsonError, Location, MAX_BYTES, MAX_DEPTH, Match, Path};
 use store::notify::EventClass;
 use store::pace;
@@ -18,12 +19,18 @@ use crate::reply::Reply;
 
 type Done = Result<(), CommandError>;
 
+/// The memory of an edit in the journal, besides its value.
+const EDIT_BYTES: usize = 128;
+
 const NO_KEY: CommandError =
     CommandError::Text("ERR could not perform this operation on a key that doesn't exist");
 
 impl From<JsonError> for CommandError {
     fn from(error: JsonError) -> Self {
-        Self::Other(format!("ERR {error}"))
+        match error {
+            JsonError::NoRoom => Self::NoRoom,
+            _ => Self::Other(format!("ERR {error}")),
+        }
     }
 }
 
@@ -43,16 +50,19 @@ struct Plan<'a> {
     edits: Vec<(Location, Edit<'a>)>,
     /// An upper bound of the document's memory after the edits.
     bytes: usize,
+    /// The memory that applying the edits takes.
+    growth: usize,
 }
 
 impl<'a> Plan<'a> {
     fn new(document: Option<&Document>) -> Self {
-        Self { edits: Vec::new(), bytes: document.map_or(0, Document::bytes) }
+        Self { edits: Vec::new(), bytes: document.map_or(0, Document::bytes), growth: 0 }
     }
 
     fn add(&mut self, location: Location, edit: Edit<'a>) -> Result<(), JsonError> {
         pace::item();
 
+        let before = self.bytes;
         self.bytes = match &edit {
             Edit::Set(value) if location.is_empty() => value.content_bytes(),
             Edit::Set(value) => self.bytes + value.content_bytes(),
@@ -70,6 +80,15 @@ impl<'a> Plan<'a> {
         if location.len() + edit.depth() > MAX_DEPTH {
             return Err(JsonError::TooDeep);
         }
+        // A path with many matches copies a value many times, and so does the journal.
+        self.growth += EDIT_BYTES + 2 * self.bytes.saturating_sub(before);
+        if self.growth >= room::STEP_BYTES
+            && !self.edits.is_empty()
+            && !room::has(Need::Work, self.growth)
+        {
+            return Err(JsonError::NoRoom);
+        }
+
         self.edits.push((location, edit));
         Ok(())
     }

@@ -6,6 +6,7 @@
 
 use std::ops::Range;
 
+use base::room;
 use store::pace;
 
 /// A sequence of byte strings, any of which may be missing.
@@ -25,6 +26,27 @@ impl Column {
 
     pub(crate) fn is_empty(&self) -> bool {
         self.rows.is_empty()
+    }
+
+    pub(super) fn memory(&self) -> usize {
+        self.bytes.len() + self.rows.len() * Self::ROW_BYTES
+    }
+
+    /// Like [`Self::push`]. Returns `false`, and adds nothing, if the node has no room.
+    pub(super) fn try_push(&mut self, value: Option<&[u8]>) -> bool {
+        let len = value.map_or(0, <[u8]>::len);
+
+        if self.memory() + len >= room::STEP_BYTES {
+            let is_full = self.rows.len() == self.rows.capacity();
+            let moved_rows = if is_full { self.rows.len() } else { 0 };
+            let moved = pace::growth_copy(&self.bytes, len) + moved_rows * Self::ROW_BYTES;
+            if !room::take(len + Self::ROW_BYTES + moved) {
+                return false;
+            }
+        }
+
+        self.push(value);
+        true
     }
 
     pub(crate) fn push(&mut self, value: Option<&[u8]>) {

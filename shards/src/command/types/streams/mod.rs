@@ -11,6 +11,7 @@ pub(crate) mod info;
 pub(crate) mod pending;
 pub(crate) mod read;
 
+use base::room::{self, Need};
 use store::notify::EventClass;
 use store::types::stream::{Activity, ConsumerGroup, GroupOp, StreamEntry, StreamId};
 use store::{Change, Key, Stream};
@@ -134,4 +135,23 @@ impl Context<'_> {
     fn notify_stream(&mut self, key: Key<'_>, event: &'static str) {
         self.notify(key, EventClass::Stream, event);
     }
+}
+
+/// How many entries of these `lengths` the node has room to deliver to a consumer. The first always
+/// fits, so that a queue can be drained.
+fn deliverable(lengths: impl Iterator<Item = usize>) -> usize {
+    /// The memory of a delivery in the group, the journal and the reply.
+    const DELIVERY_BYTES: usize = 512;
+
+    let mut bytes = 0;
+    let fits = |(index, len): &(usize, usize)| {
+        bytes += DELIVERY_BYTES + 2 * len;
+        *index == 0 || bytes < room::STEP_BYTES || room::has(Need::Work, bytes)
+    };
+    lengths.enumerate().take_while(fits).count()
+}
+
+/// Like [`deliverable`], for pending entries, which may have been deleted.
+fn deliverable_ids(stream: &Stream, ids: impl Iterator<Item = StreamId>) -> usize {
+    deliverable(ids.map(|id| stream.entries.get(id).map_or(0, StreamEntry::bytes)))
 }

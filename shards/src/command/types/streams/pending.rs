@@ -279,6 +279,12 @@ pub(crate) fn xautoclaim(c: &mut Context<'_>) -> Done {
         };
         let (mut claimed, mut deleted) = (Vec::new(), Vec::new());
         let mut cursor = pending_from(change.stream(), start);
+
+        let stream = change.stream();
+        let pending =
+            claim.caller.group_of(stream).into_iter().flat_map(|it| it.pending.range(start..));
+        let count = super::deliverable_ids(stream, pending.map(|(id, _)| *id).take(count)).max(1);
+
         for _ in 0..count * ATTEMPTS_PER_CLAIM {
             let Some(id) = cursor.filter(|_| claimed.len() + deleted.len() < count) else { break };
             match claim.attempt(change, id) {

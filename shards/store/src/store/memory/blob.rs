@@ -17,6 +17,8 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use base::room;
+
 use super::Memory;
 use super::blob_account::{BlobAccount, DeadMapping};
 use super::mmap::Mapping;
@@ -153,7 +155,25 @@ impl Storage {
                 bytes.resize(len, 0);
                 bytes
             }
-            Self::Mapped(region) => region.resize(len),
+            Self::Mapped(region) => {
+                let old_len = region.len.min(len);
+                let bytes = region.resize(len);
+                make_resident(&mut bytes[old_len..]);
+                bytes
+            }
+        }
+    }
+}
+
+/// Writes to the pages of new zeros, unless memory is ample. The kernel's figure would otherwise show
+/// room that a later write or a restart takes without asking.
+fn make_resident(zeros: &mut [u8]) {
+    const MIN_BYTES: usize = 8 << 10;
+
+    if zeros.len() >= MIN_BYTES && room::current().is_some_and(|it| it.free < room::AMPLE_BYTES) {
+        for piece in zeros.chunks_mut(pace::PIECE_BYTES) {
+            pace::bytes(piece.len());
+            piece.fill(0);
         }
     }
 }
@@ -531,7 +551,7 @@ impl BlobBuilder {
         len
     }
 
-    /// Appends `n` zero bytes. The pages of a mapped blob are not touched.
+    /// Appends `n` zero bytes. With ample memory, the pages of a mapped blob are not touched.
     pub(in crate::store) fn extend_zero(&mut self, n: usize) {
         assert!(self.loan.is_none(), "a reused mapping is not zero");
 

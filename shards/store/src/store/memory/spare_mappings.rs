@@ -93,6 +93,7 @@ impl SpareMappings {
     ) {
         let lent_bytes = self.lent_bytes.load(Ordering::Relaxed);
         let limit = MAX_BYTES.min(used_bytes.saturating_mul(2)).saturating_sub(lent_bytes);
+        let limit = if base::room::is_short() { 0 } else { limit };
 
         let size = mapping.bytes();
         if self.demand != Demand::None && REUSED_BYTES.contains(&size) && size <= limit {
@@ -115,7 +116,7 @@ impl SpareMappings {
             Demand::Until(deadline) => deadline,
         };
 
-        if now >= deadline {
+        if now >= deadline || self.bytes > 0 && base::room::is_short() {
             self.demand = Demand::None;
             self.shrink_to(0, discard);
             return None;

@@ -11,6 +11,7 @@ use std::collections::HashSet;
 use std::rc::Rc;
 
 use base::ids::{ClientId, DbId, SlotId};
+use base::room::{self, Need};
 use base::stripes::StripeSet;
 use base::time::{Now, UnixMs};
 
@@ -478,7 +479,12 @@ impl Store {
         let mut dumps = std::mem::take(&mut self.dumps);
 
         let is_aborted = |dump: &mut Dump| {
-            update(dump, self).is_err() || dump.out.len() + dump.skipped_bytes > dump.max_bytes
+            let is_updated = update(dump, self).is_ok();
+            let bytes = dump.out.len() + dump.skipped_bytes;
+            let lacks_room =
+                bytes > room::STEP_BYTES && bytes > room::unit() && !room::has(Need::Work, 0);
+
+            !is_updated || bytes > dump.max_bytes || lacks_room
         };
         let aborted: Vec<Dump> = dumps.extract_if(.., is_aborted).collect();
 

@@ -21,6 +21,10 @@ const WASTE_DIVISOR: usize = 6;
 /// The same while the store is being filled at startup. It is stricter, because the keys may have filled
 /// the node's memory at a time when they were compact.
 const FILLING_WASTE_DIVISOR: usize = 32;
+/// The same while the node is short of memory.
+const SHORTAGE_WASTE_DIVISOR: usize = 128;
+/// Replaces [`SPARSE_BYTES`] while the node is short of memory. Evicted keys leave gaps in all segments.
+const SHORTAGE_SPARSE_BYTES: usize = SEGMENT_BYTES / 64 * 63;
 
 impl Page {
     fn has_room(&self) -> bool {
@@ -39,12 +43,14 @@ impl Slab {
     /// whether any segment was marked.
     pub(in crate::store) fn begin_draining(&mut self) -> bool {
         let waste = (self.mapped - self.waiting()).saturating_sub(self.allocated);
-        let Some(min_waste) = self.min_sparse_waste(waste) else { return false };
+        let is_short = waste > 2 * SEGMENT_BYTES && base::room::is_short();
+        let Some(min_waste) = self.min_sparse_waste(waste, is_short) else { return false };
+        let max_live_bytes = if is_short { SHORTAGE_SPARSE_BYTES } else { SPARSE_BYTES };
 
         let mut sparse: Vec<(usize, usize)> = (1..self.segments.len())
             .filter(|segment| self.bases[*segment].is_some())
             .map(|segment| (self.live_bytes(segment), segment))
-            .filter(|(bytes, _)| (1..SPARSE_BYTES).contains(bytes))
+            .filter(|(bytes, _)| (1..max_live_bytes).contains(bytes))
             .collect();
         // Otherwise the unused ends of pages could keep the last segment moving for ever.
         if sparse.iter().map(|(bytes, _)| SEGMENT_BYTES - bytes).sum::<usize>() < min_waste {
@@ -53,7 +59,8 @@ impl Slab {
 
         self.searched_waste = 0;
         sparse.sort_unstable();
-        let mut copy_budget = self.copy_budget(waste);
+        let min_copy_bytes = if is_short { SEGMENT_BYTES } else { MIN_COPY_BYTES };
+        let mut copy_budget = self.copy_budget(waste).max(min_copy_bytes);
         for (bytes, segment) in sparse.iter().copied().take(MAX_SEGMENTS_PER_PASS) {
             let Some(left) = copy_budget.checked_sub(bytes) else { break };
             copy_budget = left;
@@ -66,14 +73,15 @@ impl Slab {
 
     /// The unused bytes that the sparse segments must have for a pass to begin. `None` if the slab's
     /// `waste` is not worth a search for them.
-    fn min_sparse_waste(&mut self, waste: usize) -> Option<usize> {
+    fn min_sparse_waste(&mut self, waste: usize, is_short: bool) -> Option<usize> {
         let unavoidable = self.unavoidable_waste();
-        if !self.memory.is_filling() {
+        if !self.memory.is_filling() && !is_short {
             return (waste >= unavoidable + self.allocated / WASTE_DIVISOR).then_some(unavoidable);
         }
 
-        // Loading asks after every few records, and a search visits all pages.
-        let tolerated = self.allocated / FILLING_WASTE_DIVISOR;
+        // Loading and eviction ask very often, and a search visits all pages.
+        let divisor = if is_short { SHORTAGE_WASTE_DIVISOR } else { FILLING_WASTE_DIVISOR };
+        let tolerated = self.allocated / divisor;
         self.searched_waste = self.searched_waste.min(waste);
         if waste < (unavoidable + tolerated).max(self.searched_waste + tolerated / 4) {
             return None;
@@ -88,7 +96,7 @@ impl Slab {
     fn copy_budget(&self, waste: usize) -> usize {
         let unused_share = waste as f64 / (waste + self.allocated) as f64;
 
-        ((self.allocated as f64 * unused_share.min(MAX_COPIED_SHARE)) as usize).max(MIN_COPY_BYTES)
+        (self.allocated as f64 * unused_share.min(MAX_COPIED_SHARE)) as usize
     }
 
     /// The unused memory that even a compact slab may have: an empty segment, a partly used one, and

@@ -32,6 +32,11 @@ pub struct StreamEntry<'a> {
 }
 
 impl<'a> StreamEntry<'a> {
+    /// The length of the encoded fields and values.
+    pub fn bytes(self) -> usize {
+        self.names.len() + self.body.len()
+    }
+
     /// Field names and values, alternating.
     pub fn strings(self) -> impl Iterator<Item = &'a [u8]> + Clone {
         let (mut parts, mut is_name) = ([self.body, self.names], false);

@@ -1,0 +1,241 @@
+//! Whether the node has room for more memory.
+//!
+//! Whatever grows asks here first, at least every [`STEP_BYTES`]. The answer comes from a [`Source`],
+//! which in a node is a fresh reading of the kernel's figure. Without a source, the room has no end.
+
+use std::cell::Cell;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+
+/// Growth after which a consumer asks again. Less than this needs no question.
+pub const STEP_BYTES: usize = 64 << 10;
+/// Free memory that a node cannot use up between two samples of its memory thread.
+pub const AMPLE_BYTES: u64 = 4 << 30;
+
+const MIN_UNIT_BYTES: u64 = 2 << 20;
+const MAX_UNIT_BYTES: u64 = 800 << 20;
+/// More than any node has, and so little that the sum of all claims cannot overflow.
+const MAX_CLAIM_BYTES: usize = 1 << 48;
+
+/// Measures the node's memory. `None` if nothing limits it.
+pub type Source = fn() -> Option<Room>;
+
+static SOURCE: OnceLock<Source> = OnceLock::new();
+/// The sum of the [`claim`]s of all threads.
+static CLAIMED: AtomicUsize = AtomicUsize::new(0);
+
+thread_local! {
+    static OWN_SOURCE: Cell<Option<Source>> = const { Cell::new(None) };
+    static OWN_CLAIM: Cell<usize> = const { Cell::new(0) };
+    /// The bytes that [`take`] may still grant without a question.
+    static CREDIT: Cell<usize> = const { Cell::new(0) };
+}
+
+/// What memory is wanted for. Each need leaves some [units](Room::unit) free for the more urgent ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Need {
+    /// Memory that only saves time. Without room for it, caches shrink and compaction starts early.
+    Spare,
+    /// Growth of the keys as a whole.
+    Keys,
+    /// A new connection of the proxies.
+    Connection,
+    /// Memory that its holder can do without, such as a new cache entry or unread messages.
+    Buffer,
+    /// Data that stays, such as one write, a task or a script.
+    Write,
+    /// A request, reply or script that is in progress.
+    Work,
+    /// The buffers of proxied connections that are open.
+    Relay,
+}
+
+/// A reading of the node's memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Room {
+    /// The bytes that are left until the limit.
+    pub free: u64,
+    /// The distance between two marks: a hundredth of the limit, from 2 to 800 MiB.
+    pub unit: u64,
+    /// Whether the keys hold most of the used memory. They then stop before the proxies do.
+    pub has_mostly_keys: bool,
+}
+
+impl Room {
+    /// The [unit](Self::unit) of a node with this limit.
+    pub fn unit_of(limit: u64) -> u64 {
+        (limit / 100).clamp(MIN_UNIT_BYTES, MAX_UNIT_BYTES)
+    }
+
+    /// The bytes that are left for `need`. Negative once its mark has been passed.
+    pub fn above(self, need: Need) -> i64 {
+        let units = match need {
+            Need::Spare => 7,
+            Need::Keys if self.has_mostly_keys => 5,
+            Need::Connection if !self.has_mostly_keys => 5,
+            Need::Buffer => 4,
+            Need::Keys | Need::Connection | Need::Write => 3,
+            Need::Work | Need::Relay => 2,
+        };
+
+        self.free.min(i64::MAX as u64) as i64 - units * self.unit as i64
+    }
+
+    /// The size to which a cache of `held` bytes may grow, or must shrink. It is at least a unit.
+    pub fn cache_limit(self, held: u64) -> u64 {
+        held.saturating_add_signed(self.above(Need::Spare)).max(self.unit)
+    }
+}
+
+/// Installs the source of the whole process. Later calls have no effect.
+pub fn set_source(source: Source) {
+    let _ = SOURCE.set(source);
+}
+
+/// Runs `work` with a source for this thread alone, so that a test can cause a shortage.
+pub fn with_source<T>(source: Source, work: impl FnOnce() -> T) -> T {
+    let outer = OWN_SOURCE.replace(Some(source));
+    CREDIT.set(0);
+
+    let result = work();
+
+    OWN_SOURCE.set(outer);
+    release();
+    result
+}
+
+/// The node's memory now. `None` if nothing limits it.
+pub fn current() -> Option<Room> {
+    let source = OWN_SOURCE.get().or_else(|| SOURCE.get().copied())?;
+    source()
+}
+
+/// The node's [unit](Room::unit), or the largest one if nothing limits its memory.
+pub fn unit() -> usize {
+    current().map_or(MAX_UNIT_BYTES, |room| room.unit) as usize
+}
+
+/// The bytes that are left for `need`.
+pub fn left(need: Need) -> usize {
+    let Some(room) = current() else { return usize::MAX };
+    let left = usize::try_from(room.above(need)).unwrap_or(0);
+
+    // A claim counts twice once its memory is allocated, which is no reason to lose a connection.
+    if matches!(need, Need::Connection | Need::Relay) {
+        return left;
+    }
+    left.saturating_sub(CLAIMED.load(SeqCst).saturating_sub(OWN_CLAIM.get()))
+}
+
+/// Whether there is room for `bytes` more.
+pub fn has(need: Need, bytes: usize) -> bool {
+    left(need) > bytes
+}
+
+/// Whether memory that only saves time should be given up.
+pub fn is_short() -> bool {
+    current().is_some_and(|room| room.above(Need::Spare) < 0)
+}
+
+/// Whether the producers of a queue of `bytes` must wait, because the node is short of room.
+#[inline]
+pub fn is_long_queue(bytes: u64) -> bool {
+    bytes > MIN_UNIT_BYTES / 2
+        && current().is_some_and(|room| room.above(Need::Spare) < 0 && bytes > room.unit / 2)
+}
+
+/// Whether work in progress may grow by `bytes`. It asks once for each [`STEP_BYTES`], so a loop can
+/// call it for each element.
+#[inline]
+pub fn take(bytes: usize) -> bool {
+    #[cold]
+    fn renew_credit(bytes: usize) -> bool {
+        let has_room = has(Need::Work, bytes.saturating_add(STEP_BYTES));
+        CREDIT.set(if has_room { STEP_BYTES } else { 0 });
+        has_room
+    }
+
+    match CREDIT.get().checked_sub(bytes) {
+        Some(credit) => {
+            CREDIT.set(credit);
+            true
+        }
+        None => renew_credit(bytes),
+    }
+}
+
+/// Like [`has`], for work that cannot stop halfway. For other threads the bytes count as used, until
+/// this thread claims again or calls [`release`].
+pub fn claim(need: Need, bytes: usize) -> bool {
+    release();
+    if current().is_none() {
+        return true;
+    }
+
+    // The claim is published first, so that of two at once at least one sees the other.
+    let bytes = bytes.min(MAX_CLAIM_BYTES);
+    OWN_CLAIM.set(bytes);
+    CLAIMED.fetch_add(bytes, SeqCst);
+
+    let has_room = has(need, bytes);
+    if !has_room {
+        release();
+    }
+    has_room
+}
+
+/// Ends this thread's [`claim`], if it has one.
+#[inline]
+pub fn release() {
+    if OWN_CLAIM.get() > 0 {
+        CLAIMED.fetch_sub(OWN_CLAIM.take(), SeqCst);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const UNIT: u64 = 2 << 20;
+
+    fn six_units() -> Option<Room> {
+        Some(Room { free: 6 * UNIT, unit: UNIT, has_mostly_keys: true })
+    }
+
+    #[test]
+    fn the_largest_of_keys_and_connections_stops_first() {
+        let units = |has_mostly_keys| {
+            let room = Room { free: 5 * UNIT, unit: UNIT, has_mostly_keys };
+            [Need::Keys, Need::Connection].map(|need| room.above(need) / UNIT as i64)
+        };
+
+        assert_eq!(units(true), [0, 2]);
+        assert_eq!(units(false), [2, 0]);
+    }
+
+    #[test]
+    fn a_cache_shrinks_by_the_shortage_down_to_a_unit() {
+        let room = six_units().unwrap();
+
+        assert_eq!([10, 1].map(|units| room.cache_limit(units * UNIT) / UNIT), [9, 1]);
+    }
+
+    #[test]
+    fn a_claim_counts_for_other_threads_until_it_is_released() {
+        let bytes = 3 * UNIT as usize;
+        let elsewhere = |need| {
+            let thread = std::thread::spawn(move || with_source(six_units, || has(need, bytes)));
+            thread.join().unwrap()
+        };
+
+        with_source(six_units, || {
+            assert!(!claim(Need::Work, 2 * bytes));
+            assert!(claim(Need::Work, bytes) && take(bytes));
+            assert!(!elsewhere(Need::Work) && elsewhere(Need::Relay));
+
+            release();
+            assert!(elsewhere(Need::Work));
+        });
+        assert!(take(usize::MAX), "without a source, the room has no end");
+    }
+}

@@ -1,0 +1,153 @@
+//! How commands ask for the memory that they need while they run.
+//!
+//! A read asks while its reply grows, and becomes `-OOM` if that is cut. A write cannot be undone, so
+//! it asks for an estimate before it changes anything.
+
+#![forbid(unsafe_code)]
+
+use base::room::{self, Need, STEP_BYTES};
+use store::Key;
+
+use super::{Args, CommandError, CommandSpec, Context, Flags, Group, Shard};
+use crate::reply::{Guard, LONG_BYTES, Mark, Reply};
+
+/// The name of the command that stands in for a request which was discarded for lack of memory. It is
+/// unknown, so its error keeps its place among the replies, and aborts an open transaction.
+pub const DISCARDED_REQUEST: &[u8] = b"(discarded for lack of memory)";
+
+/// The memory of an element besides its bytes, in a collection or in a list of intermediate results.
+pub(super) const ELEMENT_BYTES: usize = 96;
+/// Number of arguments up to which a request without large ones is short.
+const FEW_ARGS: usize = 8;
+
+/// Asks for the `bytes` that a command is about to allocate. They count as used until it ends.
+#[inline]
+pub(super) fn ask(bytes: usize) -> Result<(), CommandError> {
+    if bytes < STEP_BYTES || room::claim(Need::Work, bytes) {
+        Ok(())
+    } else {
+        Err(CommandError::NoRoom)
+    }
+}
+
+/// Calls the handler of a command whose reply may be long.
+#[inline]
+pub(super) fn call_guarded(c: &mut Context<'_>) -> Result<(), CommandError> {
+    let guard = match c.spec.flags.has(Flags::READONLY) && c.spec.group != Group::Scripting {
+        true if c.in_exec => Guard::Lenient,
+        true => Guard::On,
+        false => Guard::Off,
+    };
+
+    let outer = c.reply.begin_guard(guard);
+    let done = (c.spec.handler)(c);
+    room::release();
+
+    c.reply.end_guard(outer).and(done)
+}
+
+/// Replaces the reply of a read since `mark` by `-OOM` if it does not fit. The replies of a
+/// transaction add up, however short each is.
+#[inline]
+pub(super) fn limit_queued_reply(spec: &CommandSpec, reply: &mut Reply, mark: Mark) {
+    if reply.bytes.len() >= LONG_BYTES
+        && spec.flags.has(Flags::READONLY)
+        && !room::take(
+            reply.copied_since(mark) + store::pace::growth_copy(&reply.bytes, STEP_BYTES),
+        )
+        && reply.bytes.len() >= room::unit()
+    {
+        reply.replace_by_error(mark, CommandError::NO_ROOM);
+    }
+}
+
+/// Replaces the value since `mark` by `-OOM` if it does not fit. The client's shard will copy it.
+#[inline]
+pub(super) fn limit_piece(reply: &mut Reply, mark: Mark) {
+    if reply.bytes.len() >= LONG_BYTES && !room::take(reply.bytes.len()) {
+        reply.replace_by_error(mark, CommandError::NO_ROOM);
+    }
+}
+
+impl Shard {
+    /// How often a new value is in memory until the journal and the replicas have it.
+    pub(super) fn copies_of_writes(&self) -> usize {
+        1 + usize::from(self.store.recorder.is_some()) + 2 * usize::from(self.replication.is_some())
+    }
+
+    /// Whether the node has room to store the arguments of a write.
+    #[inline]
+    pub(super) fn has_room_to_store(&self, spec: &CommandSpec, args: &Args<'_>) -> bool {
+        self.memory_ceiling == 0
+            || args.len() <= FEW_ARGS && args.blobs().is_empty()
+            || self.claim_for_write(self.write_bytes(spec, args))
+    }
+
+    /// The memory that a write takes in addition to its arguments.
+    #[inline(never)]
+    pub(super) fn write_bytes(&self, spec: &CommandSpec, args: &Args<'_>) -> usize {
+        /// The memory of a parsed JSON value or DUMP payload for each byte of its text.
+        const EXPANSION: usize = 6;
+
+        let bytes: usize = args.from(1).map(<[u8]>::len).sum();
+        let large_bytes = args.large_value_bytes();
+        let copies = self.copies_of_writes();
+
+        let overhead = args.len() * ELEMENT_BYTES;
+        match spec.group {
+            // The key takes a large argument over, and lends it to the journal.
+            Group::String if !matches!(spec.name, "append" | "setrange") => {
+                let replicated = 2 * usize::from(self.replication.is_some());
+                overhead + copies * (bytes - large_bytes) + replicated * large_bytes
+            }
+            Group::Json | Group::Generic => overhead + (copies + EXPANSION) * bytes,
+            _ => overhead + (copies + 1) * bytes,
+        }
+    }
+
+    /// Asks for the `bytes` that a write is about to allocate, here and on the replicas.
+    pub(super) fn claim_for_write(&self, bytes: usize) -> bool {
+        if bytes < STEP_BYTES || self.memory_ceiling == 0 || self.follows_writer() {
+            return true;
+        }
+
+        // The ceiling grants half of a replica's room, which has some units more for such peaks.
+        let below_ceiling = self.memory_ceiling.saturating_sub(self.node_memory_estimate());
+        let fits_replicas =
+            self.replication.is_none() || bytes / 2 <= below_ceiling as usize + room::unit();
+
+        let has_room = fits_replicas && room::claim(Need::Work, bytes);
+        if !has_room {
+            self.refused_bytes.set(bytes);
+        }
+        has_room
+    }
+}
+
+impl Context<'_> {
+    /// The memory of a key with its value.
+    pub(super) fn bytes_of(&self, key: Key<'_>) -> usize {
+        self.shard.store.peek_entry(self.session.db, key, self.now).map_or(0, |entry| entry.bytes)
+    }
+
+    /// Asks for the memory to store a new value of `bytes`, and for `scratch_bytes` to compute it.
+    pub(super) fn ask_to_store(
+        &self,
+        bytes: usize,
+        scratch_bytes: usize,
+    ) -> Result<(), CommandError> {
+        let total =
+            bytes.saturating_mul(self.shard.copies_of_writes()).saturating_add(scratch_bytes);
+
+        self.shard.claim_for_write(total).then_some(()).ok_or(CommandError::NoRoom)
+    }
+
+    /// Asks for the memory to store a collection of `count` members with these `lengths`.
+    pub(super) fn ask_to_collect(
+        &self,
+        count: usize,
+        lengths: impl Iterator<Item = usize>,
+    ) -> Result<(), CommandError> {
+        self.ask_to_store(store::pace::each(lengths).sum(), 2 * count * ELEMENT_BYTES)
+    }
+}

@@ -1,0 +1,112 @@
+//! The node's answer to `base::room`: a reading of the kernel's figure that is never too old.
+
+use std::sync::OnceLock;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::time::Instant;
+
+use base::room::{self, AMPLE_BYTES, Room};
+use host_info::memory::{MemoryGauge, MemoryReading};
+
+/// The fastest growth of one shard.
+const BYTES_PER_NANOSECOND: u64 = 8;
+/// Limits the time that a thread spends on readings.
+const MIN_VALIDITY_NS: u64 = 50_000;
+/// The thousandths of a machine from which other programs are its largest holder.
+const CROWDED_MARK: u64 = 475;
+/// Stands for a memory that nothing limits.
+const UNLIMITED: u64 = u64::MAX;
+
+static SOURCE: OnceLock<RoomSource> = OnceLock::new();
+
+/// The gauge with its latest reading. Any thread renews that.
+#[derive(Debug)]
+pub(super) struct RoomSource {
+    pub(super) gauge: MemoryGauge,
+    started: Instant,
+    free: AtomicU64,
+    unit: AtomicU64,
+    /// The nanoseconds since `started` by which the shards could have used up `free`.
+    valid_until: AtomicU64,
+    pub(super) shards: AtomicU64,
+    pub(super) has_mostly_keys: AtomicBool,
+    /// Memory that the gauge counts as used, but that shrinks on demand.
+    pub(super) reclaimable: AtomicU64,
+}
+
+/// Makes `gauge` the measure of the process's room.
+pub(crate) fn install_source(gauge: MemoryGauge) {
+    // A huge page takes 2 MiB at once for a single byte.
+    if !gauge.is_of_machine() {
+        let _ = rustix::thread::disable_transparent_huge_pages(true);
+    }
+
+    let _ = SOURCE.set(RoomSource {
+        gauge,
+        started: Instant::now(),
+        free: AtomicU64::new(0),
+        unit: AtomicU64::new(0),
+        valid_until: AtomicU64::new(0),
+        shards: AtomicU64::new(1),
+        has_mostly_keys: AtomicBool::new(false),
+        reclaimable: AtomicU64::new(0),
+    });
+    room::set_source(|| SOURCE.get()?.fresh_room());
+}
+
+impl RoomSource {
+    /// `None` with `--memory-limit 0`, or if the memory cannot be measured.
+    pub(super) fn get() -> Option<&'static Self> {
+        SOURCE.get()
+    }
+
+    fn fresh_room(&self) -> Option<Room> {
+        // The memory thread renews an ample reading in time.
+        if self.free.load(Relaxed) <= AMPLE_BYTES && self.now() >= self.valid_until.load(Acquire) {
+            self.measure();
+        }
+        self.room()
+    }
+
+    /// The room of the latest reading.
+    pub(super) fn room(&self) -> Option<Room> {
+        let free = self.free.load(Relaxed);
+
+        (free != UNLIMITED).then(|| Room {
+            free,
+            unit: self.unit.load(Relaxed),
+            has_mostly_keys: self.has_mostly_keys.load(Relaxed),
+        })
+    }
+
+    /// Takes a new reading.
+    #[cold]
+    pub(super) fn measure(&self) -> Option<MemoryReading> {
+        let reclaimable = self.reclaimable.load(Relaxed);
+        let reading = self.gauge.read();
+        let reading =
+            reading.map(|it| MemoryReading { used: it.used.saturating_sub(reclaimable), ..it });
+
+        let Some(binding) = reading.filter(|it| !self.is_crowded(*it)) else {
+            self.free.store(UNLIMITED, Relaxed);
+            return reading;
+        };
+
+        let free = binding.limit.saturating_sub(binding.used);
+        let validity = free / (BYTES_PER_NANOSECOND * self.shards.load(Relaxed));
+        self.unit.store(Room::unit_of(binding.limit), Relaxed);
+        self.free.store(free, Relaxed);
+        self.valid_until.store(self.now() + validity.max(MIN_VALIDITY_NS), Release);
+        reading
+    }
+
+    /// Whether the node could not become the largest holder of its machine, so that its refusals would
+    /// only help other programs.
+    fn is_crowded(&self, reading: MemoryReading) -> bool {
+        self.gauge.is_of_machine() && reading.foreign() > reading.mark(CROWDED_MARK)
+    }
+
+    fn now(&self) -> u64 {
+        self.started.elapsed().as_nanos() as u64
+    }
+}
