@@ -32,7 +32,10 @@ has_started() { has_ended || { grep -qx ready $LOG && has_loaded_keys; }; }
 # start [FLAG]...: starts a node with the check's data directory, and waits for its keys.
 start() {
     : > $LOG
-    corelane serve --driver "$driver" --shards 2 --key-shards 2 --data-dir /disk/data "$@" > $LOG 2>&1 &
+    (
+        [ -z "${group:-}" ] || echo $BASHPID > "$group/cgroup.procs"
+        exec corelane serve --driver "$driver" --shards 2 --key-shards 2 --data-dir /disk/data "$@"
+    ) > $LOG 2>&1 &
     node=$!
     await has_started
     has_loaded_keys
@@ -42,15 +45,15 @@ start() {
 }
 
 stop() {
-    kill $node
+    kill "$node"
     await has_ended
-    wait $node
+    wait "$node"
     expect "" sed -n '/blocking I\/O/p' $LOG
 }
 
 crash() {
-    kill -9 $node
-    wait $node || [ $? = 137 ]
+    kill -9 "$node"
+    wait "$node" || [ $? = 137 ]
 }
 
 # Runs a check with an empty data directory, and ends its node afterwards.
@@ -140,11 +143,32 @@ http3() {
     stop
 }
 
+# Keys, a snapshot and stalled downloads fill a cgroup v2, in which sockets count as memory.
+memory_limit() {
+    local group=/sys/fs/cgroup/$driver socket
+    echo +memory > /sys/fs/cgroup/cgroup.subtree_control
+    mkdir "$group"
+    echo 128M > "$group/memory.max"
+    start --proxy http://127.0.0.1:8081
+    for _ in $(seq 60); do
+        exec {socket}<>/dev/tcp/127.0.0.1/8080
+        printf 'GET /large HTTP/1.1\r\nHost: a\r\n\r\n' >&"$socket"
+    done
+    expect_match OOM redis-cli < <(seq -f 'SETRANGE key%g 250000 x' 600)
+    expect OK redis-cli save
+    crash
+    start
+    expect OK redis-cli flushall
+    await expect OK redis-cli set after 1
+    expect "oom_kill 0" grep '^oom_kill ' "$group/memory.events"
+    stop
+}
+
 main() {
     check "$KERNEL::$FILE_SYSTEM::mount" mount_disk
     httpd -p 127.0.0.1:8081 -h /disk/site </dev/null >/dev/null 2>&1
     for driver in ${DRIVERS//,/ }; do
-        for name in restarts snapshots crashes files_and_tls http3; do
+        for name in restarts snapshots crashes files_and_tls http3 memory_limit; do
             check "$KERNEL::$FILE_SYSTEM::$driver::$name" with_new_data $name
         done
     done
@@ -154,6 +178,7 @@ main() {
 busybox mount -t proc proc /proc
 busybox --install -s /bin
 mount -t sysfs sysfs /sys
+mount -t cgroup2 cgroup2 /sys/fs/cgroup
 mount -t devtmpfs devtmpfs /dev
 ip link set lo up
 ulimit -n 65536

@@ -51,6 +51,17 @@ impl MemoryGroup {
         count.expect("the kernel counts its kills")
     }
 
+    /// The memory of the group's processes that is not in files on disk.
+    pub fn anonymous_bytes(&self) -> u64 {
+        let stat = fs::read_to_string(self.dir.join("memory.stat")).expect("the group exists");
+        let fields = stat.lines().filter_map(|line| line.split_once(' '));
+
+        fields
+            .filter(|(name, _)| ["rss", "anon", "shmem", "sock"].contains(name))
+            .map(|(_, bytes)| bytes.parse::<u64>().expect("a number"))
+            .sum()
+    }
+
     fn set(&self, file: &str, value: &str) {
         let path = self.dir.join(file);
         fs::write(&path, value).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
