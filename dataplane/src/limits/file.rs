@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use atomic_file::{AtomicFile, PRIVATE};
 use limit::managed::SavedBucket;
-use shards::time::Nanos;
+use shards::time::{Nanos, Now};
 
 const FILE_NAME: &str = "quotas";
 const MAGIC: &[u8] = b"CLQUOTA1";
@@ -30,8 +30,17 @@ const MAX_WAITING_SAVES: usize = 64;
 pub(super) const MAX_UNWRITTEN_BYTES: usize = 64 << 20;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// One write to the quota file: its Unix time in microseconds, and the encoded bucket records.
-type Save = (u64, Vec<u8>);
+/// A smaller difference between the two clocks may be a preemption between their readings.
+const MIN_STEP_US: i64 = 5_000_000;
+
+/// One write to the quota file.
+struct Save {
+    /// The Unix time in microseconds.
+    now_us: u64,
+    /// The sum of the wall clock's steps since the file was opened.
+    stepped_us: i64,
+    records: Vec<u8>,
+}
 
 pub(super) struct Record<'a> {
     pub(super) saved_us: u64,
@@ -43,6 +52,12 @@ pub(super) struct Record<'a> {
 impl<'a> Record<'a> {
     pub(super) fn age(&self, now_us: u64) -> Nanos {
         Nanos(now_us.saturating_sub(self.saved_us).saturating_mul(1_000))
+    }
+
+    /// The record with its times moved by `step_us`.
+    fn shifted(self, step_us: i64) -> Self {
+        let saved_us = self.saved_us.saturating_add_signed(step_us);
+        Self { saved_us, expires_us: self.expires_us.saturating_add_signed(step_us), ..self }
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
@@ -116,35 +131,54 @@ pub(super) struct QuotaFile {
     writer: Option<(mpsc::SyncSender<Save>, JoinHandle<bool>)>,
     /// Whether a save was dropped before it reached the writer.
     has_dropped: bool,
+    /// The clocks at the last search for a step.
+    checked: Now,
+    /// The sum of the wall clock's steps since the file was opened.
+    stepped_us: i64,
 }
 
 impl QuotaFile {
     /// Opens the quota file, and passes the name, state and age of each saved bucket to `restore`.
     pub(super) fn open(
         data_dir: &Path,
-        now_us: u64,
+        now: Now,
         mut restore: impl FnMut(&[u8], &[u8], Nanos),
     ) -> io::Result<Self> {
         let path = data_dir.join(FILE_NAME);
+        let now_us = now.wall_us;
         read(&path, now_us, |record| restore(record.name, record.state, record.age(now_us)))
             .map_err(|error| {
                 io::Error::new(error.kind(), format!("{}: {error}", path.display()))
             })?;
-        Ok(Self { path, writer: None, has_dropped: false })
+        Ok(Self { path, writer: None, has_dropped: false, checked: now, stepped_us: 0 })
     }
 
-    pub(super) fn save(&mut self, records: Vec<u8>, saved_us: u64) {
+    /// Moves the saved times along with a step of the wall clock. Otherwise the next start would take
+    /// the step for time in which the buckets have refilled.
+    pub(super) fn follow_clock(&mut self, now: Now) {
+        let last = std::mem::replace(&mut self.checked, now);
+        let expected_us = last.wall_us + now.mono.since(last.mono).0 / 1_000;
+        let step_us = now.wall_us as i64 - expected_us as i64;
+        if step_us.abs() < MIN_STEP_US {
+            return;
+        }
+
+        self.stepped_us += step_us;
+        if self.writer.is_some() || self.path.exists() {
+            self.save(Vec::new(), now.wall_us);
+        }
+    }
+
+    pub(super) fn save(&mut self, records: Vec<u8>, now_us: u64) {
         if self.writer.is_none() {
             let (path, (sender, saves)) =
                 (self.path.clone(), mpsc::sync_channel(MAX_WAITING_SAVES));
             let thread = std::thread::Builder::new().name("quotas".into());
             self.writer = thread.spawn(move || write(&path, &saves)).ok().map(|it| (sender, it));
         }
-        if self
-            .writer
-            .as_ref()
-            .is_none_or(|(sender, _)| sender.try_send((saved_us, records)).is_err())
-        {
+
+        let save = Save { now_us, stepped_us: self.stepped_us, records };
+        if self.writer.as_ref().is_none_or(|(sender, _)| sender.try_send(save).is_err()) {
             self.has_dropped = true;
             tracing::warn!("the disk is too slow; some usage of quotas is not saved");
         }
@@ -169,22 +203,36 @@ fn write(path: &Path, saves: &mpsc::Receiver<Save>) -> bool {
     let mut has_dropped = false;
     // Records stay here until they are on the disk.
     let (mut now_us, mut records, mut is_closing) = (0, Vec::new(), false);
+    // The steps of the clock that `records` and the file have followed.
+    let mut stepped_us = 0;
+    let mut file_stepped_us = 0;
+
     while !is_closing {
         match saves.recv_timeout(if was_failing { RETRY_INTERVAL } else { Duration::MAX }) {
-            Ok((saved_us, more)) if records.len() < MAX_UNWRITTEN_BYTES => {
-                now_us = saved_us;
-                records.extend(more);
+            Ok(save) if records.len() < MAX_UNWRITTEN_BYTES => {
+                if save.stepped_us != stepped_us {
+                    records = shift(&records, save.stepped_us - stepped_us);
+                    stepped_us = save.stepped_us;
+                    open = None;
+                }
+                now_us = save.now_us;
+                records.extend(save.records);
             }
             Err(mpsc::RecvTimeoutError::Disconnected) => is_closing = true,
             Ok(_) => has_dropped = true,
             Err(mpsc::RecvTimeoutError::Timeout) => {}
         }
-        if records.is_empty() {
+        if records.is_empty() && file_stepped_us == stepped_us {
             continue;
         }
         // A compaction also removes the partial record that a crash or an error may have left.
-        let file =
-            open.take().filter(|(_, room)| *room > 0).map_or_else(|| compact(path, now_us), Ok);
+        let file = open.take().filter(|(_, room)| *room > 0).map_or_else(
+            || {
+                compact(path, now_us, stepped_us - file_stepped_us)
+                    .inspect(|_| file_stepped_us = stepped_us)
+            },
+            Ok,
+        );
         let appended = file.and_then(|(mut file, room)| {
             file.write_all(&records)?;
             file.sync_data()?;
@@ -203,10 +251,57 @@ fn write(path: &Path, saves: &mpsc::Receiver<Save>) -> bool {
     records.is_empty() && !has_dropped
 }
 
-fn compact(path: &Path, now_us: u64) -> io::Result<(File, usize)> {
+fn shift(records: &[u8], step_us: i64) -> Vec<u8> {
+    let mut shifted = Vec::new();
+    let mut rest = records;
+    while let Some((record, after)) = Record::decode(rest) {
+        record.shifted(step_us).encode(&mut shifted);
+        rest = after;
+    }
+    shifted
+}
+
+/// Rewrites the file, whose times lack a step of the clock by `step_us`.
+fn compact(path: &Path, now_us: u64, step_us: i64) -> io::Result<(File, usize)> {
     let mut bytes = MAGIC.to_vec();
-    read(path, now_us, |record| record.encode(&mut bytes))?;
+    let before_step_us = now_us.saturating_add_signed(-step_us);
+    read(path, before_step_us, |record| record.shifted(step_us).encode(&mut bytes))?;
+
     let new = AtomicFile::create(path, PRIVATE)?;
     new.file().write_all(&bytes)?;
     Ok((new.commit()?, bytes.len() + COMPACTION_SLACK))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR_US: u64 = 3_600_000_000;
+
+    #[test]
+    fn a_step_of_the_clock_refills_no_saved_bucket() {
+        let dir = std::env::temp_dir().join(format!("corelane-quota-step-{}", std::process::id()));
+        fs::create_dir_all(&dir).unwrap();
+        let at = |uptime: u64, wall: u64| Now {
+            mono: Nanos(uptime * HOUR_US * 1_000),
+            wall_us: wall * HOUR_US,
+        };
+
+        for stepped in [30_000, 10_000] {
+            let start = at(0, 20_000);
+            let bucket = SavedBucket { name: b"day", lifetime: at(24, 0).mono, state: b"used" };
+            let mut records = Vec::new();
+            encode_bucket(bucket, start.wall_us, &mut records);
+
+            let mut file = QuotaFile::open(&dir, start, |_, _, _| ()).unwrap();
+            file.save(records, start.wall_us);
+            file.follow_clock(at(1, stepped));
+            assert!(file.close());
+
+            let mut ages = Vec::new();
+            QuotaFile::open(&dir, at(0, stepped + 2), |_, _, age| ages.push(age)).unwrap();
+            assert_eq!(ages, [at(3, 0).mono]);
+        }
+        fs::remove_dir_all(dir).unwrap();
+    }
 }

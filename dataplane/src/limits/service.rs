@@ -77,7 +77,7 @@ fn load(
     let restore = |name: &[u8], state: &[u8], age| {
         coordinators[usize::from(owner(partition, name).0)].restore(name, state, age, now);
     };
-    let file = setup.data_dir.as_ref().map(|dir| QuotaFile::open(dir, now.wall_us, restore));
+    let file = setup.data_dir.as_ref().map(|dir| QuotaFile::open(dir, now, restore));
     Ok((coordinators, file.transpose()?))
 }
 
