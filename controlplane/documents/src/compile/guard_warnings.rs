@@ -40,7 +40,7 @@ enum Built<'c> {
 
 /// What a rule means for the requests that are rewritten to its paths.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Obstacle {
+enum RuleEffect {
     /// It refuses all requests.
     Closed,
     /// It refuses requests by their path.
@@ -55,14 +55,14 @@ enum Obstacle {
     Limits,
 }
 
-/// The obstacles of one host and one destination, by their paths without a last slash.
-type Obstacles<'c> = BTreeMap<&'c str, Vec<(Obstacle, RuleId)>>;
+/// The effects of one host and one destination, by their paths without a last slash.
+type RuleEffects<'c> = BTreeMap<&'c str, Vec<(RuleEffect, RuleId)>>;
 
 struct Site<'c> {
     config: &'c CompiledConfig,
     filters: &'c BTreeMap<RuleId, Filters>,
     destinations: &'c Destinations<'c>,
-    obstacles: HashMap<(&'c str, Destination<'c>), Obstacles<'c>>,
+    effects: HashMap<(&'c str, Destination<'c>), RuleEffects<'c>>,
 }
 
 /// Whether a filter is one that these warnings are about. Without any, there are none.
@@ -76,16 +76,16 @@ pub(super) fn guard_warnings<'c>(
     destinations: &'c Destinations<'c>,
 ) -> Vec<GuardWarning> {
     let rows: Vec<_> = config.route_rows().collect();
-    let mut site = Site { config, filters, destinations, obstacles: HashMap::new() };
-    rows.iter().for_each(|row| site.add_obstacles(row));
+    let mut site = Site { config, filters, destinations, effects: HashMap::new() };
+    rows.iter().for_each(|row| site.add_effects(row));
 
     // A rule has a row for each host and match, but gets each warning once.
     let mut warnings = BTreeMap::new();
     let mut open_patterns: HashMap<&str, &RouteRow<'_>> = HashMap::new();
     for row in &rows {
         for builder in site.filters_of(row.rule).flat_map(builders_of) {
-            for (obstacle, warning) in site.warnings_of(row, &builder) {
-                warnings.entry((row.rule, Some(obstacle as u8))).or_insert(warning);
+            for (effect, warning) in site.warnings_of(row, &builder) {
+                warnings.entry((row.rule, Some(effect as u8))).or_insert(warning);
             }
         }
 
@@ -106,7 +106,7 @@ impl<'c> Site<'c> {
         self.filters.get(&rule).into_iter().flat_map(Filters::all)
     }
 
-    fn add_obstacles(&mut self, row: &'c RouteRow<'c>) {
+    fn add_effects(&mut self, row: &'c RouteRow<'c>) {
         let path = match row.path_type {
             "RegularExpression" => fixed_start(row.path),
             _ => row.path,
@@ -116,19 +116,19 @@ impl<'c> Site<'c> {
             return;
         }
 
-        let obstacles = self.obstacles_of(row);
-        if obstacles.is_empty() {
+        let effects = self.effects_of(row);
+        if effects.is_empty() {
             return;
         }
 
         for destination in self.destinations.protected_by(row) {
-            let paths = self.obstacles.entry((&row.host, destination)).or_default();
-            let entries = obstacles.iter().map(|obstacle| (*obstacle, row.rule));
+            let paths = self.effects.entry((&row.host, destination)).or_default();
+            let entries = effects.iter().map(|effect| (*effect, row.rule));
             paths.entry(path.trim_end_matches('/')).or_default().extend(entries);
         }
     }
 
-    fn obstacles_of(&self, row: &RouteRow<'_>) -> Vec<Obstacle> {
+    fn effects_of(&self, row: &RouteRow<'_>) -> Vec<RuleEffect> {
         let filters = || self.filters_of(row.rule);
         if filters().any(|it| matches!(it, Filter::RequestOptions(it) if it.is_client_path_only)) {
             return Vec::new();
@@ -139,15 +139,15 @@ impl<'c> Site<'c> {
         };
         let is_closed = self.is_closed(row);
         [
-            (Obstacle::Closed, is_closed),
-            (Obstacle::Conditional, filters().any(|it| self.refuses_by_path(&row.host, it))),
-            (Obstacle::Script, !is_closed && filters().any(reads_path)),
-            (Obstacle::CachingScript, !is_closed && self.hands_on_with_cache(row)),
-            (Obstacle::Replacement, filters().any(is_replacement)),
-            (Obstacle::Limits, self.config.rule(row.rule).limits().len() > 0),
+            (RuleEffect::Closed, is_closed),
+            (RuleEffect::Conditional, filters().any(|it| self.refuses_by_path(&row.host, it))),
+            (RuleEffect::Script, !is_closed && filters().any(reads_path)),
+            (RuleEffect::CachingScript, !is_closed && self.hands_on_with_cache(row)),
+            (RuleEffect::Replacement, filters().any(is_replacement)),
+            (RuleEffect::Limits, self.config.rule(row.rule).limits().len() > 0),
         ]
         .into_iter()
-        .filter_map(|(obstacle, applies)| applies.then_some(obstacle))
+        .filter_map(|(effect, applies)| applies.then_some(effect))
         .collect()
     }
 
@@ -199,22 +199,22 @@ impl<'c> Site<'c> {
         pattern.is_some() || variables.any(|it| matches!(it, Variable::Path | Variable::RequestUri))
     }
 
-    /// The obstacles among the paths that a filter of `row` can build, each with its warning.
+    /// The effects among the paths that a filter of `row` can build, each with its warning.
     fn warnings_of(
         &self,
         row: &RouteRow<'c>,
         builder: &Builder<'c>,
-    ) -> Vec<(Obstacle, GuardWarning)> {
-        let mut found: Vec<(Obstacle, GuardWarning)> = Vec::new();
+    ) -> Vec<(RuleEffect, GuardWarning)> {
+        let mut found: Vec<(RuleEffect, GuardWarning)> = Vec::new();
 
         for destination in self.destinations.reached_from(row) {
-            let Some(obstacles) = self.obstacles.get(&(&*row.host, destination)) else { continue };
+            let Some(effects) = self.effects.get(&(&*row.host, destination)) else { continue };
 
-            for (path, entries) in builder.result.neighbours(row, obstacles) {
-                for &(obstacle, rule) in entries {
-                    let is_new = found.iter().all(|(known, _)| *known != obstacle);
-                    if is_new && self.is_in_the_way(row, builder, path, obstacle, rule) {
-                        found.push((obstacle, self.warning(row, builder, path, obstacle, rule)));
+            for (path, entries) in builder.result.neighbours(row, effects) {
+                for &(effect, rule) in entries {
+                    let is_new = found.iter().all(|(known, _)| *known != effect);
+                    if is_new && self.is_in_the_way(row, builder, path, effect, rule) {
+                        found.push((effect, self.warning(row, builder, path, effect, rule)));
                     }
                 }
             }
@@ -222,13 +222,13 @@ impl<'c> Site<'c> {
         found
     }
 
-    /// Whether the obstacle that `rule` has at `path` matters for the paths of a builder.
+    /// Whether the effect that `rule` has at `path` matters for the paths of a builder.
     fn is_in_the_way(
         &self,
         row: &RouteRow<'_>,
         builder: &Builder<'_>,
         path: &str,
-        obstacle: Obstacle,
+        effect: RuleEffect,
         rule: RuleId,
     ) -> bool {
         let is_under = |own: &str| is_below(own.as_bytes(), path.as_bytes());
@@ -240,13 +240,13 @@ impl<'c> Site<'c> {
             };
         let is_moved = matches!(builder.result, Built::Below(_));
 
-        match obstacle {
-            Obstacle::Closed | Obstacle::Replacement => is_entered,
-            Obstacle::Conditional => is_moved || builder.filter != "TryFiles",
-            Obstacle::Script if rule == row.rule => builder.filter != "Lua filter",
-            Obstacle::Script => is_moved,
-            Obstacle::CachingScript => is_moved && rule != row.rule,
-            Obstacle::Limits => {
+        match effect {
+            RuleEffect::Closed | RuleEffect::Replacement => is_entered,
+            RuleEffect::Conditional => is_moved || builder.filter != "TryFiles",
+            RuleEffect::Script if rule == row.rule => builder.filter != "Lua filter",
+            RuleEffect::Script => is_moved,
+            RuleEffect::CachingScript => is_moved && rule != row.rule,
+            RuleEffect::Limits => {
                 let own = || self.config.rule(row.rule).limits();
                 is_entered && self.config.rule(rule).limits().any(|it| own().all(|own| own != it))
             }
@@ -258,41 +258,44 @@ impl<'c> Site<'c> {
         row: &RouteRow<'_>,
         builder: &Builder<'_>,
         path: &str,
-        obstacle: Obstacle,
+        effect: RuleEffect,
         rule: RuleId,
     ) -> GuardWarning {
         const EXEMPTION: &str = "unless that rule has requestOptions.clientPathOnly: true";
 
         let other = self.name(rule);
-        let effect = match obstacle {
-            Obstacle::Closed => {
+        let outcome = match effect {
+            RuleEffect::Closed => {
                 format!("which {other} refuses, so such requests get 403 {EXEMPTION}")
             }
-            Obstacle::Conditional => format!(
+            RuleEffect::Conditional => format!(
                 "where {other} refuses some paths, so requests that are rewritten to them get 403 \
                  {EXEMPTION}"
             ),
-            Obstacle::Script => format!(
+            RuleEffect::Script => format!(
                 "where a script of {other} reads the path, so requests get 403 if it refuses the new \
                  one, {EXEMPTION}; only a rule or an AccessPolicy reliably closes a path, and the \
                  headers of a script are not chosen again"
             ),
-            Obstacle::CachingScript => format!(
+            RuleEffect::CachingScript => format!(
                 "where {other} leads to a script, so requests get 403 if that needs the cache to \
                  decide about the new path, {EXEMPTION}"
             ),
-            Obstacle::Replacement => format!(
+            RuleEffect::Replacement => format!(
                 "which {other} replaces by another path; that does not close it, so use a \
                  DirectResponse or an AccessPolicy if the backend must not get it"
             ),
-            Obstacle::Limits => {
+            RuleEffect::Limits => {
                 format!("but the rate limits of {other} do not count such requests")
             }
         };
 
         let path = if path.is_empty() { "/" } else { path };
-        let text =
-            format!("the {} in {} can build {path}, {effect}", builder.filter, self.name(row.rule));
+        let text = format!(
+            "the {} in {} can build {path}, {outcome}",
+            builder.filter,
+            self.name(row.rule)
+        );
         GuardWarning {
             routes: [row.rule, rule].map(|it| self.config.rule(it).route().into()),
             text,
@@ -355,12 +358,12 @@ impl<'c> Built<'c> {
         }
     }
 
-    /// The obstacles above and below the paths that a filter of `row` builds.
+    /// The effects above and below the paths that a filter of `row` builds.
     fn neighbours<'o>(
         self,
         row: &RouteRow<'c>,
-        obstacles: &'o Obstacles<'c>,
-    ) -> impl Iterator<Item = (&'c str, &'o Vec<(Obstacle, RuleId)>)> {
+        effects: &'o RuleEffects<'c>,
+    ) -> impl Iterator<Item = (&'c str, &'o Vec<(RuleEffect, RuleId)>)> {
         let prefix = match self {
             Self::Below(prefix) => prefix,
             Self::Ending(_) if row.path_type == "PathPrefix" => row.path,
@@ -368,8 +371,8 @@ impl<'c> Built<'c> {
         };
         let prefix = prefix.trim_end_matches('/');
 
-        let above = prefixes_of(prefix).find_map(|path| obstacles.get_key_value(path));
-        let below = obstacles.range(prefix..).take_while(move |(path, _)| path.starts_with(prefix));
+        let above = prefixes_of(prefix).find_map(|path| effects.get_key_value(path));
+        let below = effects.range(prefix..).take_while(move |(path, _)| path.starts_with(prefix));
         let below = below.filter(move |(path, _)| path[prefix.len()..].starts_with('/'));
         above.into_iter().chain(below).map(|(path, entries)| (*path, entries))
     }
