@@ -326,10 +326,15 @@ pub(crate) enum JobCommand {
         server: Server,
     },
     /// Continue the schedules that wait because the clock was ahead, and print which runs may repeat.
-    #[command(group = clap::ArgGroup::new("scope").arg("namespace").requires("job"))]
     Release {
-        /// Only the schedule of this job. Default: those of all namespaces.
+        /// Only this job. Default: all jobs, or those of the namespace.
         job: Option<String>,
+        /// Also start the tasks that were delayed under that clock, at once.
+        #[arg(long)]
+        tasks: bool,
+        /// Only print what would be released.
+        #[arg(long)]
+        dry_run: bool,
         #[command(flatten)]
         namespace: Namespace,
         #[command(flatten)]

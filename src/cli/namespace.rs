@@ -54,6 +54,11 @@ impl Namespace {
         name.map(|name| self.qualify(name)).transpose()
     }
 
+    /// The value of the flag.
+    pub(crate) fn into_name(self) -> Option<String> {
+        self.namespace
+    }
+
     /// Whether a list shows the entry with this name, as the admin API spells it.
     pub(crate) fn lists(&self, name: &str) -> bool {
         self.namespace.as_deref().is_none_or(|namespace| split_name(name).0 == namespace)

@@ -18,7 +18,7 @@ use dataplane::publish::Publisher;
 use driver::tls::TlsConfigs;
 
 use crate::node::cluster::mesh::MeshInbox;
-use crate::node::cluster::rejoin::Rejoin;
+use crate::node::cluster::rejoin::{Rejoin, RejoinError};
 use crate::node::config::acme;
 use crate::node::observe::logging::Log;
 use crate::node::options::ServeOptions;
@@ -100,7 +100,7 @@ fn serve(
 
     node.take_over(inherited)?;
     node.start_sole_services(phases.take_over, prepared.sentinel, certificates)?;
-    let rejoin = node.watch_initial_peers(&program)?;
+    let rejoin = node.watch_initial_peers(&program).map_err(|error| error.to_string())?;
 
     // Flush so that all startup messages precede `ready`.
     log.flush();
@@ -245,12 +245,11 @@ impl StartingNode {
         acme::start(options.acme, &self.control.plane, storage.path.clone(), &self.control.orders)
     }
 
-    fn watch_initial_peers(&self, program: &Path) -> Result<Rejoin, String> {
+    fn watch_initial_peers(&self, program: &Path) -> Result<Rejoin, RejoinError> {
         let Control { plane, orders, .. } = &self.control;
         let DataPlane { shards, storage, .. } = &self.data;
 
         Rejoin::watch(plane, orders, shards, storage.path.as_deref(), program)
-            .map_err(|error| format!("cannot start a thread: {error}"))
     }
 
     /// Serves until the node is shut down or upgraded.

@@ -8,8 +8,8 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::scheduler::{
-    JobStatus, MAX_LISTED_TASKS, PoolStatus, ReleasedSchedule, RequestError, Rerun, RunStatus,
-    Scheduler, WorkerStatus,
+    JobStatus, MAX_LISTED_TASKS, PoolStatus, ReleaseRequest, Released, RequestError, Rerun,
+    RunStatus, Scheduler, WorkerStatus,
 };
 use super::state::{RunId, WorkerId};
 use super::{JobError, NewTask, Submission};
@@ -174,9 +174,9 @@ pub enum JobRequest {
     Dismiss(u64),
     /// Accepts all failures of a job's backfills, also in the jobs that depend on it.
     DismissAll(String),
-    /// Continues the schedules that wait because the clock was ahead: that of one job, or with `null`
-    /// up to 10,000. Runs that started under that clock may repeat.
-    Release(Option<String>),
+    /// Continues the schedules and tasks that wait because the clock was ahead. Runs that started under
+    /// that clock may repeat.
+    Release(ReleaseRequest),
 }
 
 impl JobRequest {
@@ -234,8 +234,13 @@ impl fmt::Display for JobRequest {
             Self::Forget(job) => write!(f, "forget {job}"),
             Self::Dismiss(run) => write!(f, "dismiss {run}"),
             Self::DismissAll(job) => write!(f, "dismiss {job}"),
-            Self::Release(Some(job)) => write!(f, "release {job}"),
-            Self::Release(None) => f.write_str("release"),
+            Self::Release(ReleaseRequest { job, namespace, tasks, dry_run }) => {
+                f.write_str("release")?;
+                job.iter().try_for_each(|job| write!(f, " {job}"))?;
+                namespace.iter().try_for_each(|namespace| write!(f, " -n {namespace}"))?;
+                f.write_str(if *tasks { " --tasks" } else { "" })?;
+                f.write_str(if *dry_run { " --dry-run" } else { "" })
+            }
             Self::Drain(node) => write!(f, "drain {node}"),
             Self::Cordon(node) => write!(f, "cordon {node}"),
             Self::Undrain(node) => write!(f, "undrain {node}"),
@@ -254,9 +259,9 @@ pub struct JobResponse {
     /// For `enqueue`: the runs that existed before the request, since the job knew their `id`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub duplicates: Vec<u64>,
-    /// For `release`: the schedules that it has released.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub released: Vec<ReleasedSchedule>,
+    /// For `release`: its schedules and tasks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub released: Option<Released>,
     /// Why the request will not have the intended effect, and what to change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
@@ -269,9 +274,9 @@ pub struct Submitted {
     pub runs: Vec<RunId>,
     /// The runs that existed before the request.
     pub duplicates: Vec<RunId>,
-    /// The schedules that the request has released.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub released: Vec<ReleasedSchedule>,
+    /// The result of a release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub released: Option<Released>,
 }
 
 /// Applies a request like [`act`] or [`act_once`], and tells the earlier runs from the new ones.
@@ -281,15 +286,15 @@ pub(super) fn submit(
     request: JobRequest,
     now: Timestamp,
 ) -> Result<Submitted, JobError> {
+    // A repeated release finds nothing held, so it needs no key.
+    if let JobRequest::Release(request) = &request {
+        let released = scheduler.release(request, now).map_err(RequestError::from)?;
+        return Ok(Submitted { released: Some(released), ..Submitted::default() });
+    }
+
     let first_new = match key.and_then(|key| scheduler.state().submission(key)) {
         Some(earlier) => earlier.first_new.unwrap_or(RunId(0)),
         None => scheduler.state().next_run(),
-    };
-    let released = match &request {
-        JobRequest::Release(job) => {
-            scheduler.plan_release(job.as_deref(), now).map_err(RequestError::from)?
-        }
-        _ => Vec::new(),
     };
     let runs = match key {
         Some(key) => act_once(scheduler, key, request, now)?,
@@ -297,7 +302,7 @@ pub(super) fn submit(
     };
 
     let duplicates = runs.iter().copied().filter(|run| *run < first_new).collect();
-    Ok(Submitted { runs, duplicates, released })
+    Ok(Submitted { runs, duplicates, released: None })
 }
 
 /// The error body of a rejected job request.
@@ -392,8 +397,8 @@ pub(super) fn act(
         JobRequest::Forget(job) => scheduler.forget_job(&job).map(|()| Vec::new()),
         JobRequest::Dismiss(run) => scheduler.dismiss(RunId(run)),
         JobRequest::DismissAll(job) => scheduler.dismiss_all(&job),
-        JobRequest::Release(job) => {
-            scheduler.release_schedules(job.as_deref(), now)?;
+        JobRequest::Release(request) => {
+            scheduler.release(&request, now)?;
             Ok(Vec::new())
         }
         JobRequest::Drain(node) => without_runs(scheduler.drain(WorkerId(node), true)),

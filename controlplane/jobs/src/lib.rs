@@ -85,9 +85,9 @@ pub use schedule_history::ScheduleHistory;
 pub use scheduler::{
     BackfillPlan, BackfillRange, Counts, Effect, EndedRun, JobCursor, JobSearch, JobStatus,
     Lateness, Launch, MAX_RELEASED, Offer, ParameterError, PipelineStatus, PoolStatus,
-    QueueMetrics, ReleasedSchedule, RequestError, Rerun, RestoredTasks, RunFilter, RunStatus,
-    Scheduler, StepContext, TaskCounts, TaskMetrics, TaskRestoreError, TaskRestoreStep, UnknownJob,
-    UnknownWorker, WorkerHello, WorkerStatus, WorkspaceUse,
+    QueueMetrics, ReleaseRequest, Released, ReleasedSchedule, RequestError, Rerun, RestoredTasks,
+    RunFilter, RunStatus, Scheduler, StepContext, TaskCounts, TaskMetrics, TaskRestoreError,
+    TaskRestoreStep, UnknownJob, UnknownWorker, WorkerHello, WorkerStatus, WorkspaceUse,
 };
 pub use secrets::SecretValues;
 pub use service::{JobService, Membership, ServiceOptions};

@@ -112,15 +112,15 @@ impl<L: Log + 'static> SchedulerThread<L> {
     pub(super) fn new(mut scheduler: Scheduler, log: L, shared: Arc<JobState>, epoch: u64) -> Self {
         let sessions = Sessions::new(&mut scheduler, shared.clone(), epoch);
         lock(&shared.results).restore(&scheduler);
-        Self {
+        let mut thread = Self {
             steps: StepDetector::new(scheduler.clock()),
+            disk_limits: scheduler.state().disk_limits().clone(),
             scheduler,
             committer: Committer::new(log, shared.clone()),
             notifier: Notifier::new(shared.clone()),
             shared,
             sessions,
             began: Instant::now(),
-            disk_limits: DiskLimits::default(),
             replies: Vec::new(),
             early: Vec::new(),
             has_deferred_tasks: false,
@@ -128,7 +128,9 @@ impl<L: Log + 'static> SchedulerThread<L> {
             waiting: (0, Instant::now()),
             tasks: TaskMetrics::default(),
             next_blocked_search: Instant::now() + SETTLED,
-        }
+        };
+        thread.store_disk_limits();
+        thread
     }
 
     /// Runs until the thread is closed or another node takes over.
@@ -301,6 +303,17 @@ impl<L: Log + 'static> SchedulerThread<L> {
         self.report_disk_refusals();
     }
 
+    /// Forgets the limits of removed members, and stores the others for the next scheduler.
+    fn store_disk_limits(&mut self) {
+        let members = self.shared.member.get().map(|it| it.config.status().members);
+        let members = members.unwrap_or_default();
+        self.disk_limits.retain(|node| members.contains_key(&node));
+
+        // A node alone measures its disk before it admits a task.
+        let none = DiskLimits::default();
+        self.scheduler.store_disk_limits(if members.len() > 1 { &self.disk_limits } else { &none });
+    }
+
     /// Publishes the requests that were refused for lack of disk space, for `status --budgets`.
     fn report_disk_refusals(&mut self) {
         let room = &mut self.scheduler.disk_room;
@@ -346,12 +359,17 @@ impl<L: Log + 'static> SchedulerThread<L> {
 
     /// Hands the output of a round to the committer. Returns the number of changes.
     fn commit(&mut self) -> Result<usize, LogError> {
+        let is_report_due = self.waiting.1.elapsed() >= WAITING_INTERVAL;
+        if is_report_due {
+            self.store_disk_limits();
+        }
+
         let (changes, effects) = self.scheduler.take();
         let running = self.scheduler.running();
         let state = self.scheduler.state();
         let jobs = state.job_count() - state.absent_count();
         let workers = self.scheduler.reachable();
-        if self.waiting.1.elapsed() >= WAITING_INTERVAL {
+        if is_report_due {
             self.waiting = (self.scheduler.waiting_for_workers(), Instant::now());
             self.tasks = self.scheduler.task_metrics();
             *lock(&self.shared.queues) = self.scheduler.queue_metrics();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use super::state::{RunId, instant};
+use super::state::{RunId, Uptime, instant};
 
 /// How long an idempotency key is remembered.
 const RETENTION: SignedDuration = SignedDuration::from_hours(24);
@@ -61,12 +61,15 @@ impl Submissions {
     }
 
     /// Remembers a request with an idempotency key, and drops entries that are too old or exceed
-    /// the limit.
-    pub(super) fn insert(&mut self, new: Submission) {
+    /// the limit. A step of the clock that `uptime` knows ages none.
+    pub(super) fn insert(&mut self, new: Submission, uptime: &Uptime) {
+        let corrected = |at| uptime.correct(at).unwrap_or(at);
+        let now = corrected(new.at);
+
         let queue = &mut self.queues[usize::from(new.is_for_tasks)];
         queue.weight += new.weight();
         while let Some(oldest) = queue.oldest_first.front()
-            && (queue.weight > MAX_RUNS || new.at.duration_since(oldest.at) > RETENTION)
+            && (queue.weight > MAX_RUNS || now.duration_since(corrected(oldest.at)) > RETENTION)
         {
             queue.weight -= oldest.weight();
             self.by_key.remove(&oldest.key);
@@ -83,19 +86,45 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_step_forward_forgets_no_key() {
+        let hour = |hours| Timestamp::UNIX_EPOCH + SignedDuration::from_hours(hours);
+        let mut all = Submissions::default();
+        let mut uptime = Uptime::default();
+        uptime.resume(hour(0));
+        uptime.step(hour(9_600));
+
+        for (key, hours, is_first_known) in
+            [("a", 0, true), ("b", 9_623, true), ("c", 9_625, false)]
+        {
+            let submission = Submission {
+                key: key.into(),
+                checksum: 0,
+                runs: Vec::new(),
+                first_new: None,
+                at: hour(hours),
+                is_for_tasks: false,
+            };
+            uptime.advance(hour(hours.max(9_600)));
+            all.insert(submission, &uptime);
+            assert_eq!(all.get("a").is_some(), is_first_known, "after {key}");
+        }
+    }
+
+    #[test]
     fn keys_expire_by_age_and_by_number() {
         let mut all = Submissions::default();
         let mut keys_after = |key: &str, hour: i64, runs: usize| {
             let at = Timestamp::UNIX_EPOCH + SignedDuration::from_hours(hour);
             let (runs, is_for_tasks) = (vec![RunId(1); runs], key == "task");
-            all.insert(Submission {
+            let submission = Submission {
                 key: key.into(),
                 checksum: 0,
                 runs,
                 first_new: None,
                 at,
                 is_for_tasks,
-            });
+            };
+            all.insert(submission, &Uptime::default());
             ["a", "b", "c", "d"]
                 .into_iter()
                 .filter(|key| all.get(key).is_some())

@@ -108,6 +108,7 @@ pub fn check_fields(
         JobRequest::Backfill { .. } => &["job", "from", "to"],
         JobRequest::Rerun { .. } => &["job", "from", "to", "runs"],
         JobRequest::Enqueue { .. } => &["job", "tasks"],
+        JobRequest::Release(_) => &["job", "namespace", "tasks", "dryRun"],
         _ => &[],
     };
     let mut in_query = query.split('&').filter_map(|pair| pair.split('=').next());

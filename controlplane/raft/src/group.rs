@@ -24,12 +24,15 @@ use super::machine::{Machine, StateMachine};
 use super::network::{APPEND, Dialer, Raft, SNAPSHOT, respond};
 use super::reversion::{Floor, lift_floors};
 use super::types::{Command, NodeId, TypeConfig};
+use crate::disk_space::SpaceCheck;
 use crate::peer::{CallRejection, Caller, Endpoint, Service};
 use crate::storage_health::StorageHealth;
 
 /// Timeout for handling a call other than a snapshot, so that a stalled disk does not make
 /// connections pile up.
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(10);
+/// A longer message of the leader has entries.
+const MAX_HEARTBEAT_BYTES: usize = 128;
 /// How long a membership change waits for an earlier one to complete.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(5);
 const MEMBERSHIP_RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -60,6 +63,7 @@ pub struct Group {
     floor: Arc<Floor>,
     log_health: StorageHealth,
     snapshot_health: StorageHealth,
+    space: SpaceCheck,
     is_removed: OnceLock<IsRemoved>,
     /// The writers of the Raft log and of the snapshot file, which [`Group::stop`] closes.
     files: (Arc<FileJournal>, Machine),
@@ -129,7 +133,7 @@ impl Group {
             std::fs::create_dir_all(&dir).map_err(text)?;
             let (journal, records, _) =
                 log_file::open(Place { dir: dir.clone(), directory, salt }).map_err(text)?;
-            let log_health = journal.1.clone();
+            let log_health = journal.health.clone();
             let journal = Arc::new(journal);
             let store = LogStore::new(journal.clone(), records).map_err(text)?;
             let machine = Machine::open(&dir, machine).map_err(text)?;
@@ -155,6 +159,7 @@ impl Group {
                 floor,
                 log_health,
                 snapshot_health,
+                space: SpaceCheck::default(),
                 is_removed: OnceLock::new(),
                 files,
             })
@@ -174,10 +179,19 @@ impl Group {
         stopped.or_else(|| self.write_error())
     }
 
-    /// The error of a failed log or snapshot write that is still being retried, if any.
-    /// [`Self::stop`] does not return until that write succeeds.
+    /// Checks that the disk has room for a message of the leader.
+    fn check_space(&self, call: u8, bytes: usize) -> std::io::Result<()> {
+        let has_entries = call == APPEND && bytes > MAX_HEARTBEAT_BYTES;
+        let needs_space = call == SNAPSHOT || has_entries && !self.files.0.has_room_for(bytes);
+
+        if needs_space { self.space.admit(&self.dir, bytes) } else { Ok(()) }
+    }
+
+    /// The error of a failed log or snapshot write that this node or the leader still retries, if any.
+    /// [`Self::stop`] does not return until a write of this node succeeds.
     pub fn write_error(&self) -> Option<String> {
-        self.log_health.error().or_else(|| self.snapshot_health.error())
+        let lacks_space = || self.space.error(&self.dir).map(|error| error.to_string());
+        self.log_health.error().or_else(|| self.snapshot_health.error()).or_else(lacks_space)
     }
 
     /// How long the current write of the log has been running; zero without one.
@@ -197,6 +211,11 @@ impl Group {
         let kept = files.filter(|file| file.path().extension().is_none());
 
         kept.filter_map(|file| Some(file.metadata().ok()?.len())).sum()
+    }
+
+    /// The part of [`Self::disk_bytes`] that the log has not written yet.
+    pub fn preallocated_bytes(&self) -> u64 {
+        self.files.0.preallocated_bytes() as u64
     }
 
     /// Whether this node's log has gone back in time, and has not caught up since.
@@ -427,7 +446,8 @@ impl Service for Group {
                     "node {node} was removed from the cluster"
                 )));
             }
-            if let Some(error) = self.log_health.error() {
+            let lacks_space = || self.check_space(call, body.len()).err().map(|it| it.to_string());
+            if let Some(error) = self.log_health.error().or_else(lacks_space) {
                 if call == APPEND {
                     self.last_contact.receive();
                 }

@@ -12,6 +12,7 @@
 
 mod compaction;
 mod config;
+mod disk_space;
 mod group;
 mod heartbeat;
 mod joint_consensus;

@@ -15,6 +15,8 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 
 use atomic_file::{AtomicFile, PRIVATE};
@@ -24,6 +26,7 @@ use base::file::{
 };
 use base::time::UnixMs;
 
+use crate::disk_space::available_bytes;
 use crate::now_ms;
 use crate::storage_health::StorageHealth;
 
@@ -97,11 +100,27 @@ struct Order {
 }
 
 /// The handle of the log's writer thread, which ends when this is dropped.
-pub(super) struct FileJournal(flume::Sender<Order>, pub(super) StorageHealth);
+pub(super) struct FileJournal {
+    orders: flume::Sender<Order>,
+    pub(super) health: StorageHealth,
+    /// The unused part of the current segment.
+    preallocated: Arc<AtomicUsize>,
+}
+
+impl FileJournal {
+    pub(super) fn preallocated_bytes(&self) -> usize {
+        self.preallocated.load(Ordering::Relaxed)
+    }
+
+    /// Whether `bytes` of entries need no new segment.
+    pub(super) fn has_room_for(&self, bytes: usize) -> bool {
+        framed_bytes(bytes) <= self.preallocated_bytes()
+    }
+}
 
 impl Journal for FileJournal {
     fn append(&self, records: Vec<Record>, done: Option<Done>) {
-        if let Err(flume::SendError(order)) = self.0.send(Order { records, done })
+        if let Err(flume::SendError(order)) = self.orders.send(Order { records, done })
             && let Some(done) = order.done
         {
             done(Err(io::ErrorKind::BrokenPipe.into()));
@@ -128,7 +147,8 @@ pub(super) fn open(place: Place) -> io::Result<(FileJournal, Vec<Record>, JoinHa
     let (to, from) = flume::unbounded();
     let thread = std::thread::Builder::new().name("raft-log".into());
     let health = StorageHealth::default();
-    let journal = FileJournal(to, health.clone());
+    let preallocated = segments.preallocated.clone();
+    let journal = FileJournal { orders: to, health: health.clone(), preallocated };
     let thread = thread.spawn(move || write_orders(segments, &from, &health))?;
     Ok((journal, records, thread))
 }
@@ -173,6 +193,8 @@ struct Segments {
     file: File,
     at: usize,
     length: usize,
+    /// The difference of `length` and `at` after the last write.
+    preallocated: Arc<AtomicUsize>,
     frame: u64,
     position: Position,
     highest: Option<u64>,
@@ -208,6 +230,7 @@ impl Segments {
             file,
             at: BLOCK_BYTES,
             length,
+            preallocated: Arc::default(),
             frame: found.frame,
             position: found.position,
             highest: None,
@@ -226,9 +249,9 @@ impl Segments {
             self.latest.insert(record.kind, record.clone());
         }
         let mut batches = self.batches(records, self.at == BLOCK_BYTES);
-        if self.is_torn || self.at + written_bytes(&batches) > self.length {
+        if self.is_torn || self.at + framed_bytes(batches.0.len()) > self.length {
             batches = self.batches(records, true);
-            self.rotate(written_bytes(&batches))?;
+            self.rotate(framed_bytes(batches.0.len()))?;
         }
         let first = (self.frame, self.position);
         let frames = self.frames(&batches);
@@ -241,6 +264,7 @@ impl Segments {
             return Err(error);
         }
         self.at += frames.len();
+        self.preallocated.store(self.length.saturating_sub(self.at), Ordering::Relaxed);
         let entries = records.iter().filter(|record| record.kind == Kind::Entry);
         self.highest = entries.map(|record| record.index).max().max(self.highest);
         if records.iter().any(|record| record.kind == Kind::Purge) {
@@ -325,10 +349,10 @@ impl Segments {
     }
 }
 
-/// An upper bound on the file space that these encoded records need, including frame headers and
+/// An upper bound on the file space that `bytes` of records need, including frame headers and
 /// padding.
-fn written_bytes((bytes, _): &(Vec<u8>, Vec<usize>)) -> usize {
-    bytes.len().div_ceil(PAYLOAD_BYTES) * (FRAME_HEAD_BYTES + BLOCK_BYTES) + bytes.len()
+fn framed_bytes(bytes: usize) -> usize {
+    bytes.div_ceil(PAYLOAD_BYTES) * (FRAME_HEAD_BYTES + BLOCK_BYTES) + bytes
 }
 
 /// The log as read at startup.
@@ -461,9 +485,7 @@ fn create_fitting(
     let is_full = |error: &io::Error| {
         matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
     };
-    // Some network file systems report no sizes.
-    let volume = rustix::fs::statvfs(&place.dir).ok().filter(|volume| volume.f_blocks > 0);
-    let available = volume.map_or(u64::MAX, |it| it.f_bavail.saturating_mul(it.f_frsize));
+    let available = available_bytes(&place.dir);
     let share = (available / AVAILABLE_PER_SEGMENT).min(SEGMENT_BYTES as u64) as usize;
 
     let min = MIN_SEGMENT_BYTES.max(needed);

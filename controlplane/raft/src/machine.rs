@@ -42,6 +42,17 @@ pub trait StateMachine: Send + 'static {
     /// If the snapshot does not decode.
     fn restore(&mut self, snapshot: &[u8]) -> Result<(), String>;
 
+    /// Applies a command of a stopped node's log, which may lack earlier ones.
+    fn apply_despite_gaps(&mut self, command: &[u8]) {
+        self.apply(command);
+    }
+
+    /// Restores the readable part of a stopped node's snapshot whose checksum is wrong. Returns
+    /// whether there was any.
+    fn restore_despite_damage(&mut self, snapshot: &[u8]) -> bool {
+        self.restore(snapshot).is_ok()
+    }
+
     /// Whether an older release must not start with this state. It would skip the commands that it
     /// does not know, but refuses such a snapshot, so one is stored as soon as this becomes true.
     fn excludes_older_releases(&self) -> bool {

@@ -11,7 +11,8 @@ use crate::log_file::readable::ReadableLog;
 use crate::log_store;
 use crate::machine::StateMachine;
 use crate::snapshot::{self, FILE};
-use crate::types::{NodeId, SnapshotMeta};
+use crate::types::{Entry, NodeId, SnapshotMeta};
+use crate::wire::Wire;
 
 /// The last entry of a Raft log. Of two copies of one log, that with the greater position is newer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -31,62 +32,82 @@ pub struct Replayed {
     pub position: Option<LogPosition>,
     /// One line for each damaged part that was skipped.
     pub damage: Vec<String>,
+    /// One line for each file that had an I/O error. Its other blocks were read.
+    pub failures: Vec<String>,
 }
 
 /// Restores `machine` from a stopped node's snapshot and log, including uncommitted entries.
 /// `owner` is the ID of the data directory, if it is known.
 ///
 /// # Errors
-/// On an I/O error, or if a newer release has written a file.
+/// If `dir` cannot be listed, or a newer release has written a file.
 pub fn replay(
     dir: &Path,
     owner: Option<u64>,
     machine: &mut dyn StateMachine,
 ) -> io::Result<Replayed> {
-    let ReadableLog { records, mut damage } = ReadableLog::read(dir, owner)?;
-    let meta = restore_snapshot(&dir.join(FILE), machine, &mut damage)?.unwrap_or_default();
+    let mut log = ReadableLog::read(dir, owner)?;
+    let entries = log_store::entries(std::mem::take(&mut log.records))?;
+
+    let file = dir.join(FILE);
+    let meta = match stored_file::read_bytes(&file, FILE) {
+        Ok(None) => None,
+        Ok(Some(bytes)) => Some(restore_snapshot(&file, bytes, machine)?),
+        Err(newer @ FileError::Newer(_)) => return Err(io::Error::other(newer)),
+        Err(error) => log.read_file(&file).and_then(|bytes| {
+            let mut content = stored_file::unverified_content(&bytes, FILE);
+            let meta = SnapshotMeta::take(&mut content);
+
+            let is_used = machine.restore_despite_damage(content);
+            let effect =
+                if is_used { "; its readable part is used, and may be altered" } else { "" };
+            log.damage.push(format!("{error}{effect}"));
+            meta.filter(|meta| is_used && is_continued_by(meta, &entries))
+        }),
+    };
+    let meta = meta.unwrap_or_default();
+    let ReadableLog { mut damage, failures, .. } = log;
 
     let mut voters: Vec<NodeId> = meta.last_membership.voter_ids().collect();
     let mut last = meta.last_log_id;
-    for entry in log_store::entries(records)? {
+    for entry in entries {
         let expected = last.map_or(0, |last| last.index + 1);
         if entry.log_id.index < expected {
             continue;
         }
-        if entry.log_id.index > expected && damage.is_empty() {
+        if entry.log_id.index > expected && damage.is_empty() && failures.is_empty() {
             damage.push(format!("{} lacks the entries from {expected} on", dir.display()));
         }
 
         last = Some(entry.log_id);
         match entry.payload {
             EntryPayload::Blank => {}
-            EntryPayload::Normal(command) => drop(machine.apply(&command.0)),
+            EntryPayload::Normal(command) => machine.apply_despite_gaps(&command.0),
             EntryPayload::Membership(members) => voters = members.voter_ids().collect(),
         }
     }
 
     let position = last.map(|last| LogPosition { term: last.leader_id.term, index: last.index });
-    Ok(Replayed { voters, position, damage })
+    Ok(Replayed { voters, position, damage, failures })
+}
+
+/// Whether the log confirms the position in a damaged snapshot. A wrong one would hide entries.
+fn is_continued_by(meta: &SnapshotMeta, entries: &[Entry]) -> bool {
+    let Some(last) = meta.last_log_id else { return false };
+    let confirms =
+        |entry: &Entry| entry.log_id.index.checked_sub(last.index).is_some_and(|it| it <= 1);
+
+    entries.is_empty() || entries.iter().any(confirms)
 }
 
 fn restore_snapshot(
     file: &Path,
+    bytes: Vec<u8>,
     machine: &mut dyn StateMachine,
-    damage: &mut Vec<String>,
-) -> io::Result<Option<SnapshotMeta>> {
-    let bytes = match stored_file::read_bytes(file, FILE) {
-        Ok(Some(bytes)) => bytes,
-        Ok(None) => return Ok(None),
-        Err(error @ FileError::Damaged(..)) => {
-            damage.push(error.to_string());
-            return Ok(None);
-        }
-        Err(error) => return Err(io::Error::other(error)),
-    };
-
+) -> io::Result<SnapshotMeta> {
     // The checksum is correct, so content that does not decode is of a newer release.
     let newer = || io::Error::other(FileError::Newer(file.to_owned()));
     let (meta, state) = snapshot::split_head(bytes).ok_or_else(newer)?;
     machine.restore(&state).map_err(|_| newer())?;
-    Ok(Some(meta))
+    Ok(meta)
 }

@@ -185,13 +185,13 @@ fn a_failed_write_is_reported_and_retried() {
     let (notify, flushed) = std::sync::mpsc::channel();
     let done = Box::new(move |written| notify.send(written).unwrap());
     log_file::Journal::append(&journal, vec![large.clone()], Some(done));
-    while journal.1.error().is_none() {
+    while journal.health.error().is_none() {
         assert!(flushed.try_recv().is_err(), "the entry is not acknowledged");
         std::thread::sleep(std::time::Duration::from_millis(5));
     }
     std::fs::remove_dir(obstacle).unwrap();
     flushed.recv().unwrap().unwrap();
-    assert_eq!(journal.1.error(), None);
+    assert_eq!(journal.health.error(), None);
     drop(journal);
     thread.join().unwrap();
     assert_eq!(read(&dir.0).unwrap(), [large]);

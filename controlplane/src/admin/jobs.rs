@@ -271,7 +271,12 @@ async fn write(
         Err(refused) => return answered(Err::<(), _>(refused)),
     };
     // Tasks are the application's data, and would displace all other entries of the audit log.
-    let what = (!matches!(request, JobRequest::Enqueue { .. })).then(|| request.to_string());
+    let is_audited = match &request {
+        JobRequest::Enqueue { .. } => false,
+        JobRequest::Release(release) => !release.dry_run,
+        _ => true,
+    };
+    let what = is_audited.then(|| request.to_string());
     let (jobs, requested) = (api.jobs.clone(), request.clone());
     // On a task of its own: the request is recorded even if its client disconnects meanwhile.
     let task = tokio::spawn(async move {

@@ -1,7 +1,7 @@
 //! The admin token: a secret in the node's data directory that only the node's user can read.
 
-use std::io::{self, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io::{self, Read};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 /// The token's file in the data directory.
@@ -23,7 +23,7 @@ impl std::fmt::Debug for AdminToken {
 }
 
 impl AdminToken {
-    /// Reads the token of a data directory, or creates one from `random`.
+    /// Reads the token of a data directory, or creates one from `random` if it is missing or damaged.
     ///
     /// # Errors
     /// The token file cannot be read or written.
@@ -33,13 +33,21 @@ impl AdminToken {
         let mut options = std::fs::OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false).mode(0o600);
         let mut file = options.open(&path)?;
-        let mut text = String::new();
-        file.read_to_string(&mut text)?;
-        let mut token = text.trim().to_owned();
-        if !token.starts_with(PREFIX) {
+        let mut bytes = Vec::new();
+        file.read_to_end(&mut bytes)?;
+
+        let mut token = String::from_utf8_lossy(&bytes).trim().to_owned();
+        let is_damaged = |c: char| c.is_control() || c == char::REPLACEMENT_CHARACTER;
+        if !token.starts_with(PREFIX) || token.contains(is_damaged) {
+            if !bytes.is_empty() {
+                tracing::warn!(
+                    "{} was damaged, and has a new token now; replace your copies of it",
+                    path.display()
+                );
+            }
             token = format!("{PREFIX}{random}");
             file.set_len(0)?;
-            file.write_all(format!("{token}\n").as_bytes())?;
+            file.write_all_at(format!("{token}\n").as_bytes(), 0)?;
         }
         Ok(Self { file: path, token })
     }

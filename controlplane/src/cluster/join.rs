@@ -320,6 +320,7 @@ pub(super) async fn request_admission(
                 let key = key.to_der();
                 let identity = Identity { node, authorities, certificate, until_ms, key };
                 let saved = Saved { identity, listen, address, trust, host, proxy_only };
+                super::stopped::archive_interrupted_bootstrap(directory).map_err(text)?;
                 Files::new(directory).and_then(|files| files.save(&saved)).map_err(text)?;
 
                 warn_about_own_tasks(directory);

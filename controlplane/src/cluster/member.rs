@@ -520,8 +520,8 @@ impl Member {
         if call == super::renewal::RENEW_INVALID {
             return Ok(written(&self.renew_invalid(&read(body)?)?)?);
         }
-        if call == super::successor::COVERAGE {
-            return Ok(written(&self.coverage(body)?)?);
+        if call == super::successor::SERVED_KINDS {
+            return Ok(written(&self.served_kinds(body)?)?);
         }
 
         let node = caller.node.ok_or(ONLY_MEMBERS)?;

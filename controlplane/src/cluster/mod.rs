@@ -105,7 +105,7 @@ pub use standby::{
 };
 pub use stats::ByNode;
 pub(crate) use stats::{NodeStats, SlowCommand, StatsSource, gateway_edges};
-pub(crate) use successor::Coverage;
+pub(crate) use successor::ServedKinds;
 pub use workload::{
     AuthorityList, CertificateRequest, IssuedCertificate, WorkloadKey,
     authorities as authorities_pem, certificates_of, trust_bundle,

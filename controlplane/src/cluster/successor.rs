@@ -13,15 +13,15 @@ use serde::{Deserialize, Serialize};
 use super::member::{Member, SHORT};
 use super::{Cluster, Discovery, NODES};
 
-/// The RPC number with which a node asks another cluster for its [`Coverage`].
-pub(super) const COVERAGE: u8 = 97;
+/// The RPC number with which a node asks another cluster for its [`ServedKinds`].
+pub(super) const SERVED_KINDS: u8 = 97;
 /// The message whose MAC authorizes that call.
-const PURPOSE: &[u8] = b"coverage";
+const PURPOSE: &[u8] = b"served kinds";
 
 /// How much of a site a configuration serves. A node joins no successor that would serve less.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) enum Coverage {
+pub(crate) enum ServedKinds {
     /// At most a Keyspace, with which every new cluster of the chart begins.
     Nothing,
     /// Other documents, such as the policies of the rate-limit service, but no route.
@@ -29,7 +29,7 @@ pub(crate) enum Coverage {
     Routes,
 }
 
-impl Coverage {
+impl ServedKinds {
     pub(crate) fn of(configuration: &ConfigState) -> Self {
         let of_kind = |kind: &str| match kind {
             "Keyspace" => Self::Nothing,
@@ -45,7 +45,7 @@ impl Coverage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Successor {
     /// `None` while it has no leader, or runs an older release.
-    pub(crate) coverage: Option<Coverage>,
+    pub(crate) served_kinds: Option<ServedKinds>,
 }
 
 impl Cluster {
@@ -59,11 +59,11 @@ impl Cluster {
             let proof = discovery.secret().sign(&[PURPOSE]);
             let ask = async |(address, authority): (&str, Fingerprint)| {
                 let call =
-                    call_before_joining(address, authority, (NODES, COVERAGE), &proof, SHORT);
-                serde_json::from_slice::<Coverage>(&call.await.ok()?).ok()
+                    call_before_joining(address, authority, (NODES, SERVED_KINDS), &proof, SHORT);
+                serde_json::from_slice::<ServedKinds>(&call.await.ok()?).ok()
             };
             let responses = join_all(peers.into_iter().map(ask)).await;
-            Some(Successor { coverage: responses.into_iter().flatten().max() })
+            Some(Successor { served_kinds: responses.into_iter().flatten().max() })
         })
     }
 
@@ -74,8 +74,8 @@ impl Cluster {
 }
 
 impl Member {
-    /// Responds to [`COVERAGE`].
-    pub(super) fn coverage(&self, proof: &[u8]) -> Result<Coverage, &'static str> {
+    /// Responds to [`SERVED_KINDS`].
+    pub(super) fn served_kinds(&self, proof: &[u8]) -> Result<ServedKinds, &'static str> {
         let secret = self.endpoint.shared_secret().ok_or("this node has no cluster secret")?;
         if !secret.verify(&[PURPOSE], proof) {
             return Err("this node has another cluster secret");
@@ -85,7 +85,7 @@ impl Member {
         if !super::data_plane::has_leader(self) {
             return Err("the cluster has no leader just now");
         }
-        Ok(Coverage::of(&self.replicated.borrow().configuration))
+        Ok(ServedKinds::of(&self.replicated.borrow().configuration))
     }
 }
 

@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use super::ControlPlane;
-use crate::cluster::Coverage;
+use crate::cluster::ServedKinds;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// The nodes move in this many groups, so that some of them always serve.
@@ -69,8 +69,8 @@ fn wait_for_successor(plane: &Weak<ControlPlane>) -> Option<()> {
             );
         }
 
-        let coverage = successor.and_then(|successor| successor.coverage);
-        if coverage.is_none_or(|coverage| coverage < Coverage::of(&plane.known())) {
+        let served_kinds = successor.and_then(|successor| successor.served_kinds);
+        if served_kinds.is_none_or(|served_kinds| served_kinds < ServedKinds::of(&plane.known())) {
             continue;
         }
         let delay = GROUP_DELAY * (cluster.proxy_rank() % GROUPS) as u32;

@@ -2,6 +2,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod readable;
 pub mod stored_file;
 
 use std::fs::{self, File, OpenOptions};

@@ -78,7 +78,7 @@ pub fn prepare_with(
     write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
 ) -> io::Result<PreparedFile> {
     // Checksum and length have a fixed width, so the header can be filled in at the end.
-    let head = |sum: u32, length: u64| format!("{MAGIC} {kind} {VERSION} {sum:08x} {length:012}\n");
+    let head = |sum: u32, length: u64| header_line(kind, sum, length);
     let new = AtomicFile::create_at(path.with_extension("new"), path, PRIVATE)?;
     let mut file = new.file();
     file.write_all(head(0, 0).as_bytes())?;
@@ -91,6 +91,16 @@ pub fn prepare_with(
     file.write_all_at(head(sum, length).as_bytes(), 0)?;
     file.sync_all()?;
     Ok(PreparedFile(new))
+}
+
+fn header_line(kind: &str, sum: u32, length: u64) -> String {
+    format!("{MAGIC} {kind} {VERSION} {sum:08x} {length:012}\n")
+}
+
+/// The content among the `bytes` of a damaged file, whose header line may be unrecognizable.
+#[must_use]
+pub fn unverified_content<'a>(bytes: &'a [u8], kind: &str) -> &'a [u8] {
+    bytes.get(header_line(kind, 0, 0).len()..).unwrap_or_default()
 }
 
 /// Writes the file's content and computes its checksum and length.

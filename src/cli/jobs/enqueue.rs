@@ -147,7 +147,7 @@ impl Sender {
         let created = api::create_task(&self.client, &self.job, task)?;
 
         let duplicates = Vec::from_iter(created.duplicate.then_some(created.run));
-        Ok(JobResponse { runs: vec![created.run], duplicates, released: Vec::new(), note: None })
+        Ok(JobResponse { runs: vec![created.run], duplicates, released: None, note: None })
     }
 }
 

@@ -128,8 +128,10 @@ fn dispatch(command: JobCommand) -> Result<(), Failure> {
         JobCommand::Resume { job, namespace, server } => {
             commands::request(&JobRequest::Resume(namespace.qualify(&job)?), &server)
         }
-        JobCommand::Release { job, namespace, server } => {
-            return release::run(job.as_deref(), &namespace, &server);
+        JobCommand::Release { job, tasks, dry_run, namespace, server } => {
+            let job = namespace.qualify_some(job.as_deref())?;
+            let namespace = namespace.into_name();
+            return release::run(&jobs::ReleaseRequest { job, namespace, tasks, dry_run }, &server);
         }
         JobCommand::Workers(show) => commands::workers(show),
         JobCommand::Pools { namespace, show } => commands::pools(&namespace, show),

@@ -1,42 +1,59 @@
-//! `corelane job release`: continues the schedules that a wrong clock has left in the future.
+//! `corelane job release`: continues the schedules and tasks that a wrong clock has left in the future.
 
-use jobs::{JobRequest, JobResponse, MAX_RELEASED, ReleasedSchedule};
+use jobs::{JobRequest, JobResponse, MAX_RELEASED, ReleaseRequest, Released, ReleasedSchedule};
 
 use super::{Failure, client};
 use crate::cli::client::Server;
-use crate::cli::namespace::Namespace;
 use crate::stdout::print_text;
 
 const MAX_LISTED_RUNS: usize = 10;
 
-/// Releases the schedule of one job, or all schedules.
-pub(super) fn run(
-    job: Option<&str>,
-    namespace: &Namespace,
-    server: &Server,
-) -> Result<(), Failure> {
-    let request = JobRequest::Release(namespace.qualify_some(job)?);
+/// Releases all that `request` selects, and prints it.
+pub(super) fn run(request: &ReleaseRequest, server: &Server) -> Result<(), Failure> {
     let client = server.client()?;
-    let mut total = 0;
+    let mut is_first = true;
 
     loop {
-        let JobResponse { released, .. } = client::request(&client, &request)?;
-        print_text(&released.iter().map(describe).collect::<String>())?;
+        let response = client::request(&client, &JobRequest::Release(request.clone()))?;
+        let JobResponse { released, .. } = response;
+        let Released { schedules, held_tasks } = released.unwrap_or_default();
 
-        total += released.len();
-        if released.len() < MAX_RELEASED {
-            break;
+        let mut text: String = schedules.iter().map(|it| describe(it, request.dry_run)).collect();
+        if is_first && schedules.is_empty() {
+            text += "no schedule is held\n";
         }
-    }
+        if is_first {
+            text.extend(held_tasks.iter().map(|(job, count)| describe_tasks(job, *count, request)));
+        }
 
-    if total == 0 {
-        print_text("no schedule is held\n")?;
+        let has_more = schedules.len() == MAX_RELEASED;
+        if has_more && request.dry_run {
+            text += "further schedules may be held\n";
+        }
+        print_text(&text)?;
+
+        if !has_more || request.dry_run {
+            return Ok(());
+        }
+        is_first = false;
     }
-    Ok(())
 }
 
-fn describe(ReleasedSchedule { job, from, until, runs }: &ReleasedSchedule) -> String {
-    let mut line = format!("{job} is released; its runs due from {from} to {until} may repeat");
+fn describe_tasks(job: &str, count: usize, request: &ReleaseRequest) -> String {
+    let outcome = match (request.tasks, request.dry_run) {
+        (false, _) => "still held; --tasks starts them now",
+        (true, true) => "would start now",
+        (true, false) => "due now",
+    };
+    format!("{job}: {count} held task{}, {outcome}\n", if count == 1 { "" } else { "s" })
+}
+
+fn describe(
+    ReleasedSchedule { job, from, until, runs }: &ReleasedSchedule,
+    dry_run: bool,
+) -> String {
+    let verb = if dry_run { "would be" } else { "is" };
+    let mut line = format!("{job} {verb} released; its runs due from {from} to {until} may repeat");
 
     if let [first, .., last] = runs.as_slice()
         && runs.len() > MAX_LISTED_RUNS

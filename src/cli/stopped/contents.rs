@@ -8,9 +8,9 @@ use controlplane::placement::CacheRole;
 use controlplane::stopped::{
     CacheCopy, MemberRole, Part, StoredState, Summary, Unreadable, is_archive,
 };
-use dataplane::replication::read_checkpoint;
+use dataplane::replication::{CHECKPOINT_FILE, read_checkpoint};
 use dataplane::storage::recover::RecoverError;
-use replication::LogPosition;
+use replication::{Checkpoint, LogPosition};
 use serde::Serialize;
 
 use super::counted;
@@ -57,6 +57,7 @@ impl Contents {
             }
         };
         unreadable.extend_from_slice(state.unreadable());
+        unreadable.extend(damaged_checkpoint(path));
 
         let is_set_aside = |name: &String| is_archive(name) || is_key_file(name);
         Self {
@@ -155,6 +156,14 @@ impl fmt::Display for Contents {
         }
         Ok(())
     }
+}
+
+fn damaged_checkpoint(path: &Path) -> Option<Unreadable> {
+    let file = path.join(CHECKPOINT_FILE);
+    let is_damaged = Checkpoint::decode(&std::fs::read(&file).ok()?).is_none();
+
+    let message = format!("{} is damaged, so the position of the keys is unknown", file.display());
+    is_damaged.then_some(Unreadable { part: Part::Checkpoint, message, is_damage: true })
 }
 
 /// The last write of a replicated cache that the directory has.

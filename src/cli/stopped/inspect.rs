@@ -64,7 +64,7 @@ pub(crate) fn run(options: &InspectOptions) -> Result<(), StoppedError> {
     })?;
 
     match contents.unreadable.iter().find(|file| !file.is_damage) {
-        Some(file) => Err(StoppedError::Incomplete(file.message.clone())),
+        Some(file) => Err(StoppedError::Incomplete(file.clone())),
         None => Ok(()),
     }
 }

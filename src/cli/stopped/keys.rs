@@ -69,6 +69,10 @@ pub(super) fn read<T: Send>(
 ) -> Result<(StoredKeys, T), KeysError> {
     let mut damage = Vec::new();
     let stored = read_identity(path, &mut damage)?;
+    if stored.is_some() && matches!(path.join(JOURNAL).try_exists(), Ok(false)) {
+        damage.push(format!("{} is missing", path.join(JOURNAL).display()));
+    }
+
     let on_damage = OnDamage::Skip { has_seed: stored.is_some() };
     // If no header is readable, the ID is never compared with anything.
     let guessed = || Identity { node: owner(path).unwrap_or(NodeId(0)), seed: fastrand::u64(..) };

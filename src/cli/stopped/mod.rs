@@ -12,8 +12,10 @@ pub(crate) mod salvage;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use controlplane::stopped::{ConvertError, Converted, KeptIdentity};
-use dataplane::storage::directory::{DataDirectory, JOURNAL, RAFT_CONFIG, SNAPSHOTS};
+use controlplane::stopped::{ConvertError, Converted, KeptIdentity, Unreadable};
+use dataplane::storage::directory::{
+    DataDirectory, DirectoryError, JOURNAL, RAFT_CONFIG, SNAPSHOTS,
+};
 
 use crate::node::startup::data_dir;
 use crate::node::startup::storage::open_directory;
@@ -27,15 +29,14 @@ pub(crate) enum StoppedError {
     NotEmpty(PathBuf),
     #[error("{} is in use by {by}: stop that node first", path.display())]
     InUse { path: PathBuf, by: String },
-    /// The message names the directory and a remedy.
-    #[error("{0}")]
-    Unusable(String),
+    #[error("{}", data_dir::described(path, error))]
+    Unusable { path: PathBuf, error: DirectoryError },
     #[error("{}: {error}", path.display())]
     File { path: PathBuf, error: io::Error },
     #[error("{}: {error}", path.display())]
     Convert { path: PathBuf, error: ConvertError },
     #[error("the result is incomplete: {0}")]
-    Incomplete(String),
+    Incomplete(Unreadable),
     #[error(transparent)]
     Output(#[from] io::Error),
 }
@@ -60,7 +61,7 @@ fn require_data_directory(path: &Path) -> Result<(), StoppedError> {
 /// Opens and locks a data directory for writing. Nodes that find it locked report `who`.
 fn open(path: &Path, who: &str) -> Result<DataDirectory, StoppedError> {
     open_directory(path, who)
-        .map_err(|error| StoppedError::Unusable(data_dir::described(path, &error)))
+        .map_err(|error| StoppedError::Unusable { path: path.to_owned(), error })
 }
 
 /// Formats a count as `1 task` or `2 tasks`.

@@ -71,7 +71,7 @@ pub(crate) fn run(options: &SalvageOptions) -> Result<(), StoppedError> {
     if let Err(newer @ DirectoryError::Identity { error: HeaderError::Version(_), .. }) =
         identity_of(from)
     {
-        return Err(StoppedError::Unusable(newer.to_string()));
+        return Err(StoppedError::Unusable { path: from.clone(), error: newer });
     }
 
     let _lock = keys::lock_shared(from)?;
@@ -111,7 +111,7 @@ pub(crate) fn run(options: &SalvageOptions) -> Result<(), StoppedError> {
     }
 
     match contents.unreadable.iter().find(|file| makes_incomplete(file, &contents)) {
-        Some(file) => Err(StoppedError::Incomplete(file.message.clone())),
+        Some(file) => Err(StoppedError::Incomplete(file.clone())),
         None => Ok(()),
     }
 }
@@ -122,7 +122,7 @@ fn makes_incomplete(file: &Unreadable, contents: &Contents) -> bool {
         _ if !file.is_damage => true,
         Part::Keys => contents.keys.is_none(),
         Part::Configuration => contents.control.documents == 0,
-        Part::Cluster | Part::OwnJobs | Part::Identity => false,
+        Part::Cluster | Part::OwnJobs | Part::Identity | Part::Checkpoint => false,
     }
 }
 

@@ -27,6 +27,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RejoinError {
+    #[error("cannot start a thread: {0}")]
+    Thread(io::Error),
     #[error("cannot leave the former cluster: {0}")]
     Directory(#[from] DirectoryError),
     #[error("cannot leave the former cluster: {0}")]
@@ -52,13 +54,13 @@ impl Rejoin {
         shards: &ShardThreads,
         directory: Option<&Path>,
         program: &Path,
-    ) -> io::Result<Self> {
+    ) -> Result<Self, RejoinError> {
         let is_due = Arc::new(AtomicBool::new(false));
         let flag = is_due.clone();
         let handles = shards.handles.clone();
         let wakers = shards.wakers.clone();
 
-        plane.follow_successor(move || {
+        let watched = plane.follow_successor(move || {
             if handles.iter().any(|shard| shard.run_state() != RunState::Run) {
                 return;
             }
@@ -71,7 +73,8 @@ impl Rejoin {
             order(RunState::Drain);
             std::thread::sleep(DRAIN_TIMEOUT);
             order(RunState::Stop);
-        })?;
+        });
+        watched.map_err(RejoinError::Thread)?;
 
         Ok(Self {
             is_due,

@@ -301,7 +301,8 @@ impl StatsSource for NodeStatsSource {
             recent,
             certificates: self.config.certificate_expiries(),
             unhealthy_backends: self.unhealthy_backends(),
-            jobs: self.jobs.health(MAX_NAMED),
+            // With one more, `status` can say that its list is incomplete.
+            jobs: self.jobs.health(MAX_NAMED + 1),
             reload_errors: self.config.reload_errors(),
             disk_stall: self.journal.stall(),
             stalls,

@@ -178,3 +178,48 @@ fn an_interrupted_bootstrap_leaves_a_single_node() {
     fs::remove_file(dir.path(DATA).join("cluster/node")).expect("remove");
     apply(start(&dir, DATA, &[]).admin, JOB);
 }
+
+#[test]
+#[ignore = "ci: slow"]
+fn an_interrupted_bootstrap_joins_without_its_log() {
+    let dir = Folder::new();
+    let node = start(&dir, DATA, &[]);
+    token(&node);
+    kill(node);
+    fs::remove_file(dir.path(DATA).join("cluster/node")).expect("remove");
+
+    let first = start(&dir, "first", &[]);
+    apply(first.admin, JOB);
+    let node = start(&dir, DATA, &["--join", &token(&first)]);
+
+    eventually("the node has the cluster's job", SOON, || {
+        run_with(node.admin, &["job", "ls"], "").out.contains("mail")
+    });
+    for name in ["cluster/authorities", "raft/config"] {
+        assert!(dir.path(DATA).join("before-leave-1").join(name).exists(), "{name}");
+    }
+}
+
+#[test]
+#[ignore = "ci: slow"]
+fn missing_and_damaged_files_are_named() {
+    let dir = Folder::new();
+    let data = dir.path(DATA);
+    kill(start_with_task(&dir));
+    assert!(!run_stopped(&["inspect"], &data).contains("damage"));
+
+    fs::write(data.join("admin.token"), [0xff; 8]).expect("write");
+    let node = start(&dir, DATA, &[]);
+    must_soon(node.admin, &["job", "pause", "mail"]);
+    eventually("the node warns", SOON, || node.output().contains("admin.token was damaged"));
+    kill(node);
+
+    fs::remove_dir_all(data.join("journal")).expect("remove");
+    fs::remove_file(data.join("jobs/log")).expect("remove");
+    fs::write(data.join("replication"), "wrong").expect("write");
+
+    let report = run_stopped(&["inspect"], &data);
+    for damage in ["journal is missing", "jobs/log is missing", "replication is damaged"] {
+        assert!(report.contains(damage), "{report}");
+    }
+}

@@ -46,6 +46,10 @@ fn failed_tasks_stay_and_one_command_releases_the_schedules() {
 
     let on_time = || lines(&dir, "ticks").iter().filter(|line| !is_ahead(line)).count();
     let before = on_time();
+    let preview = must(node.admin, &["job", "release", "--dry-run", "-n", "default"]);
+    assert!(preview.starts_with("tick would be released"), "{preview}");
+    assert_eq!(must(node.admin, &["job", "release", "-n", "ops"]), "no schedule is held\n");
+
     let released = must(node.admin, &["job", "release"]);
     assert!(released.starts_with("tick is released") && released.contains("may repeat"));
 

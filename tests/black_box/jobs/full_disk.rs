@@ -1,12 +1,13 @@
 //! Tests of a job scheduler whose disk is full, or would be filled by tasks.
 
-use support::commands::{apply, must, must_soon, run_with};
+use rustix::process::Signal;
+use support::commands::{apply, apply_soon, must, must_soon, run_with};
 use support::http_node::Folder;
 use support::resp::Value;
 use support::small_disk::SmallDisk;
 use support::{Node, Options, eventually};
 
-use super::cluster::{SOON, command, start};
+use super::cluster::{SOON, cluster, command, start};
 use super::light_workers::run;
 
 #[test]
@@ -76,6 +77,78 @@ fn tasks_leave_room_for_keys_and_are_cancelled_on_a_full_volume() {
         disk.free();
         eventually("tasks are accepted again", SOON, || enqueue().good);
     }
+}
+
+/// Three voters, of which node 3 has a small disk. It is paused, and its limit is stored.
+struct SmallMember {
+    nodes: Vec<Node>,
+    disk: SmallDisk,
+    dir: Folder,
+}
+
+impl SmallMember {
+    fn new() -> Self {
+        let dir = Folder::new();
+        let disk = SmallDisk::new(&dir.path("c"), 40);
+        let nodes = Vec::from(cluster(&dir, start(&dir, "a", &["--worker"])));
+        apply_soon(nodes[0].admin, &command("mail", "", "true"));
+        must_soon(nodes[0].admin, &["job", "enqueue", "mail", "--delay", "1d"]);
+
+        eventually("the limit is stored", SOON, || {
+            let mut grep = std::process::Command::new("grep");
+            grep.args(["-rqF", r#"{\"3\":"#]).arg(dir.path("a/raft/jobs"));
+            grep.status().expect("run").success()
+        });
+        nodes[2].signal(Signal::STOP);
+        Self { nodes, disk, dir }
+    }
+
+    /// Enqueues a megabyte at a time, and returns the error that ends it.
+    fn fill_with_tasks(&self) -> String {
+        let tasks = format!("{{\"delay\": \"1d\", \"body\": \"{}\"}}\n", "x".repeat(100_000));
+        let args = ["job", "enqueue", "mail", "-f", "-"];
+        let enqueue = || run_with(self.nodes[0].admin, &args, &tasks.repeat(10));
+
+        let mut errors = std::iter::repeat_with(enqueue).take(40).map(|output| output.err);
+        errors.find(|error| error.contains("no room")).expect("tasks stop before 40 MB")
+    }
+
+    fn await_task_on_small_disk(&self, id: &str) {
+        must_soon(self.nodes[0].admin, &["job", "enqueue", "mail", "--delay", "1d", "--id", id]);
+        eventually("the small member has caught up", SOON, || {
+            let mut grep = std::process::Command::new("grep");
+            grep.args(["-rqF", id]).arg(self.dir.path("c/raft/jobs"));
+            grep.status().expect("run").success()
+        });
+    }
+}
+
+#[test]
+#[ignore = "all: slow, needs root"]
+fn a_stopped_member_limits_tasks_and_is_freed_by_their_cancellation() {
+    let mut small = SmallMember::new();
+
+    // No scheduler that has heard from the small member is left.
+    for node in &mut small.nodes[..2] {
+        node.signal(Signal::KILL);
+        node.wait(SOON);
+    }
+    small.nodes[0] = start(&small.dir, "a", &["--worker"]);
+    small.nodes[1] = start(&small.dir, "b", &["--worker"]);
+
+    let error = small.fill_with_tasks();
+    assert!(error.contains("the disk of node 3 has no room"), "{error}");
+
+    // Other files leave less room than the limit has promised.
+    let placeholder = small.dir.path("c/placeholder");
+    std::fs::write(&placeholder, vec![1; 1 << 20]).expect("write");
+    small.disk.fill();
+    std::fs::remove_file(placeholder).expect("remove");
+    small.nodes[2].signal(Signal::CONT);
+    eventually("the tasks do not fit", SOON, || small.nodes[2].output().contains("No space left"));
+
+    must_soon(small.nodes[0].admin, &["job", "cancel", "--all", "mail"]);
+    small.await_task_on_small_disk("after-the-cancellation");
 }
 
 /// The size of the log of jobs, as the node's budgets have it.

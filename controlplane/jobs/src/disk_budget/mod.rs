@@ -19,6 +19,7 @@ use net::peer_services::JOB_CALLS;
 use raft::peer::Peer;
 use rustix::fs::{FallocateFlags, fallocate};
 
+use self::limits::CANNOT_WRITE;
 pub(crate) use self::limits::{DiskLimits, DiskRoom};
 use self::policy::{Garbage, LogSize, min_share, task_limit};
 use crate::job_state::{JobState, lock};
@@ -128,24 +129,28 @@ impl Watcher {
     fn check(&mut self, shared: &JobState) {
         let member = shared.member.get();
         let task_bytes = shared.task_usage().disk_bytes();
-        let jobs = match member {
-            Some(member) => LogSize { bytes: member.group.disk_bytes(), task_bytes },
-            None => LogSize { bytes: LogFile::disk_bytes(&self.directory), task_bytes },
-        };
-        let config =
-            LogSize { bytes: member.map_or(0, |it| it.config.disk_bytes()), task_bytes: 0 };
+        let job_log_bytes =
+            member.map_or_else(|| LogFile::disk_bytes(&self.directory), |it| it.group.disk_bytes());
+        let config_log_bytes = member.map_or(0, |it| it.config.disk_bytes());
 
         let mut usage = lock(&shared.disk.usage);
-        usage.job_log_bytes = jobs.bytes;
-        usage.config_log_bytes = config.bytes;
+        usage.job_log_bytes = job_log_bytes;
+        usage.config_log_bytes = config_log_bytes;
         drop(usage);
 
-        // The cluster goes on without a member that can no longer write, and so do its tasks.
-        let is_writing = member.is_none_or(|member| member.group.write_error().is_none());
+        let is_writing = member.is_none_or(|member| member.group.failure().is_none());
         let volume = self.reserve.volume().ok().flatten();
-        let limit = volume.filter(|_| is_writing).map(|volume| task_limit(&volume, task_bytes));
-        *lock(&shared.disk.limit) = limit;
+        let limit = |volume| if is_writing { task_limit(volume, task_bytes) } else { CANNOT_WRITE };
+        *lock(&shared.disk.limit) = volume.as_ref().map(limit);
         let Some(volume) = volume else { return };
+
+        // Garbage would go unnoticed while it fills a preallocated segment.
+        let unwritten = member.map_or(0, |it| it.group.preallocated_bytes());
+        let bytes = job_log_bytes.saturating_sub(unwritten);
+        let exceeds_member =
+            member.is_some_and(|it| !it.machine.lock_state().disk_limits().have_room_for(bytes));
+        let jobs = LogSize { bytes, task_bytes, exceeds_member };
+        let config = LogSize { bytes: config_log_bytes, task_bytes: 0, exceeds_member: false };
 
         // A snapshot that does not fit would take the last byte.
         if self.job_garbage.needs_compaction(jobs, &volume) && volume.available > task_bytes {

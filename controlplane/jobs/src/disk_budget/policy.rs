@@ -10,6 +10,8 @@ const MIN_SHARE_DIVISOR: u64 = 64;
 const HARMLESS_DIVISOR: u64 = 16;
 /// The size of deleted tasks from which their space is freed even on a roomy volume.
 const MIN_DELETED_BYTES: u64 = 16 << 20;
+/// The garbage from which a log is compacted for a member that lacks room for it.
+const MIN_GARBAGE_FOR_MEMBER: u64 = 1 << 20;
 
 /// The space that tasks may take however full the volume is.
 pub(super) fn min_share(volume: &Volume) -> u64 {
@@ -30,6 +32,8 @@ pub(super) fn task_limit(volume: &Volume, task_bytes: u64) -> u64 {
 pub(super) struct LogSize {
     pub(super) bytes: u64,
     pub(super) task_bytes: u64,
+    /// Whether a member lacks room for the log. It gets a snapshot once the log is compacted.
+    pub(super) exceeds_member: bool,
 }
 
 /// Estimates how much of a log a compaction would free.
@@ -51,11 +55,13 @@ impl Garbage {
 
         // A compaction rewrites all tasks, so it must free a part of their size.
         let garbage = overhead.abs_diff(self.min_overhead);
-        let is_worthwhile = garbage >= min_share(volume).max(log.task_bytes / 4);
+        let frees = |min_bytes: u64| garbage >= min_bytes.max(log.task_bytes / 4);
         let is_tight = volume.available < volume.reserve + 2 * log.bytes;
 
         let deleted = self.max_task_bytes - log.task_bytes;
-        is_tight && is_worthwhile || deleted >= MIN_DELETED_BYTES.max(log.task_bytes)
+        is_tight && frees(min_share(volume))
+            || log.exceeds_member && frees(MIN_GARBAGE_FOR_MEMBER)
+            || deleted >= MIN_DELETED_BYTES.max(log.task_bytes)
     }
 
     /// Notes that a compaction begins.
@@ -96,7 +102,11 @@ mod tests {
             let mut garbage = Garbage::default();
             [(30, 30), (40, 30), (40, 30), (31, 30), (31, 2), (3, 2)].map(
                 |(bytes, tasks): (u64, u64)| {
-                    let log = LogSize { bytes: bytes << 20, task_bytes: tasks << 20 };
+                    let log = LogSize {
+                        bytes: bytes << 20,
+                        task_bytes: tasks << 20,
+                        exceeds_member: false,
+                    };
                     let is_needed = garbage.needs_compaction(log, &volume);
                     if is_needed {
                         garbage.reset(log);

@@ -164,18 +164,6 @@ impl JobsMachine {
         self.committed().epoch
     }
 
-    /// Applies an entry of a stopped node's log. If damage has lost the start of an epoch, the changes
-    /// of that epoch still apply.
-    pub(super) fn apply_despite_gaps(&self, command: &[u8]) {
-        let Some(command) = Command::decode(command) else { return };
-        let mut committed = self.committed();
-
-        if let Command::Change { epoch, .. } = command {
-            committed.epoch = committed.epoch.max(epoch);
-        }
-        committed.run(command);
-    }
-
     /// This node's copy of the committed state.
     pub(crate) fn state(&self) -> Arc<State> {
         self.committed().state.clone()
@@ -249,6 +237,26 @@ impl StateMachine for JobsMachine {
         });
         *self.committed() = CommittedState { epoch, state };
         Ok(())
+    }
+
+    /// If damage has lost the start of an epoch, the changes of that epoch still apply.
+    fn apply_despite_gaps(&mut self, command: &[u8]) {
+        let Some(command) = Command::decode(command) else { return };
+        let mut committed = self.committed();
+
+        if let Command::Change { epoch, .. } = command {
+            committed.epoch = committed.epoch.max(epoch);
+        }
+        committed.run(command);
+    }
+
+    fn restore_despite_damage(&mut self, snapshot: &[u8]) -> bool {
+        let state = super::damaged_snapshot::read(snapshot);
+        let is_used = state != State::default();
+
+        // The next change has the epoch, and a wrong one would void it.
+        *self.committed() = CommittedState { epoch: 0, state: Arc::new(state) };
+        is_used
     }
 
     /// Restored tasks share their log entries with a change that 0.4.0 does not know.

@@ -7,7 +7,7 @@ use std::path::Path;
 use documents::schedule::JobName;
 use jiff::Timestamp;
 use net::runtime::random;
-use raft::{NodeId, Replayed, SnapshotWriter, StateMachine, replay};
+use raft::{NodeId, Replayed, replay};
 
 use super::group::JobsMachine;
 use super::log_file::{LogFile, LogFileError};
@@ -46,8 +46,8 @@ impl StoredJobs {
     /// # Errors
     /// On an I/O error, or if a newer release has written the log.
     pub fn read_replicated(log: &Path, owner: Option<u64>) -> io::Result<(Option<Self>, Replayed)> {
-        let machine = JobsMachine::default();
-        let replayed = replay(log, owner, &mut WithGaps(machine.clone()))?;
+        let mut machine = JobsMachine::default();
+        let replayed = replay(log, owner, &mut machine)?;
 
         let state = State::clone(&machine.state());
         let is_used = machine.epoch() > 0 || state != State::default();
@@ -135,24 +135,6 @@ impl StoredJobs {
         // Lost voters, or lost records, may have issued tokens that this state does not know.
         self.state.apply(self.state.skip_tokens(token_floor(raft::now_ms())));
         LogFile::replace_stopped(&data.join(DIR), &self.state, random())
-    }
-}
-
-/// The state machine for a log that may lack entries.
-struct WithGaps(JobsMachine);
-
-impl StateMachine for WithGaps {
-    fn apply(&mut self, command: &[u8]) -> Vec<u8> {
-        self.0.apply_despite_gaps(command);
-        Vec::new()
-    }
-
-    fn snapshot(&self) -> SnapshotWriter {
-        self.0.snapshot()
-    }
-
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
-        self.0.restore(snapshot)
     }
 }
 

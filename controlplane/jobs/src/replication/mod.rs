@@ -2,6 +2,7 @@
 
 mod attachments;
 pub(super) mod clocks;
+mod damaged_snapshot;
 pub(super) mod group;
 pub(super) mod leave;
 pub(super) mod log;

@@ -23,6 +23,8 @@ const TASKS_PER_PASS: usize = 5_000;
 const MIN_EXCESS: SignedDuration = SignedDuration::from_secs(10);
 /// Maximum number of jobs, and of the tasks of each, that are remembered as delayed.
 const MAX_REPORTED: usize = 1_000;
+/// Maximum number of jobs whose delayed tasks are counted for `corelane status`.
+const MAX_DESCRIBED: usize = 50;
 
 /// The review of the waiting tasks.
 #[derive(Debug, Default)]
@@ -34,7 +36,7 @@ pub(super) struct TaskReview {
 }
 
 impl WaitingTimes {
-    fn is_delayed_from_future(self, now: Timestamp) -> bool {
+    pub(super) fn is_delayed_from_future(self, now: Timestamp) -> bool {
         self.is_users_choice && self.created.duration_since(now) > SET_BACK
     }
 }
@@ -63,9 +65,7 @@ impl Scheduler {
         self.requeue_waiting();
 
         // Stored even if nothing ages, since waits are corrected by it.
-        if self.model.uptime.is_ahead_of(self.model.state.uptime()) {
-            self.record(self.model.uptime.to_change());
-        }
+        self.store_uptime_if_due();
     }
 
     /// Stores the periods in which a scheduler has run, if that is due and anything may be ageing.
@@ -75,7 +75,13 @@ impl Scheduler {
             || tasks.oldest_remembered().is_some()
             || self.expiries.timers.first().is_some();
 
-        if is_needed && self.model.uptime.is_ahead_of(self.model.state.uptime()) {
+        if is_needed {
+            self.store_uptime_if_due();
+        }
+    }
+
+    pub(super) fn store_uptime_if_due(&mut self) {
+        if self.model.uptime.is_ahead_of(self.model.state.uptime()) {
             self.record(self.model.uptime.to_change());
         }
     }
@@ -162,26 +168,31 @@ impl Scheduler {
         }
     }
 
-    /// Names one task of each job whose delay counts from the future, for `corelane status`.
+    /// Counts the tasks of each job whose delay counts from the future, for `corelane status`.
     pub(super) fn describe_delayed_tasks(&self) -> BTreeMap<String, String> {
-        let describe = |job: &JobName, id: RunId| {
-            let (found, times) = self.model.state.tasks().of(job)?.times_from(id).next()?;
-            let times = times.filter(|it| found == id && it.is_delayed_from_future(self.clock))?;
+        let jobs = self.task_review.delayed.iter();
+        let described = jobs
+            .filter_map(|(job, runs)| Some((job.to_string(), self.describe_delayed(job, runs)?)));
+        described.take(MAX_DESCRIBED).collect()
+    }
 
-            let run = self.model.state.tasks().parked_of(job, id)?;
-            let name = match run.task.as_deref() {
-                None | Some("") => id.0.to_string(),
-                Some(name) => format!("'{}'", name.escape_debug()),
-            };
-            Some(format!(
-                "{name} was enqueued at {:.0}, and is due at {:.0}",
-                times.created, times.due
-            ))
-        };
-
-        let described = self.task_review.delayed.iter().filter_map(|(job, runs)| {
-            Some((job.to_string(), runs.iter().find_map(|id| describe(job, *id))?))
+    fn describe_delayed(&self, job: &JobName, runs: &[RunId]) -> Option<String> {
+        let tasks = self.model.state.tasks().of(job)?;
+        let mut delayed = runs.iter().filter_map(|&id| {
+            let (_, times) = tasks.times_from(id).next().filter(|(found, _)| *found == id)?;
+            Some((id, times.filter(|it| it.is_delayed_from_future(self.clock))?))
         });
-        described.collect()
+        let (id, WaitingTimes { created, due, .. }) = delayed.next()?;
+
+        let run = self.model.state.tasks().parked_of(job, id)?;
+        let name = match run.task.as_deref() {
+            None | Some("") => id.0.to_string(),
+            Some(name) => format!("'{}'", name.escape_debug()),
+        };
+        let bound = if runs.len() == MAX_REPORTED { "at least " } else { "" };
+        let count = 1 + delayed.count();
+        Some(format!(
+            "{bound}{count} in all; {name} was enqueued at {created:.0}, and is due at {due:.0}"
+        ))
     }
 }

@@ -1,4 +1,4 @@
-//! Schedules that wait because the clock was ahead, and their release.
+//! Schedules and tasks that wait because the clock was ahead, and their release.
 //!
 //! A run starts at most once, so a schedule never goes back by itself. Only a user knows whether
 //! the runs under the wrong clock may repeat.
@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
+use documents::resources::split_name;
 use documents::schedule::JobName;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -13,7 +14,8 @@ use serde::{Deserialize, Serialize};
 use super::status::SET_BACK;
 use super::{Scheduler, UnknownJob};
 use crate::finished_spans::Span;
-use crate::state::{Cause, Change, JobRecord};
+use crate::state::{Cause, Change, JobRecord, RunId};
+use crate::tasks::{MAX_RUNS_PER_CHANGE, TaskChange};
 
 /// Maximum number of schedules that one request releases, since they share a log entry.
 pub const MAX_RELEASED: usize = 10_000;
@@ -21,6 +23,30 @@ pub const MAX_RELEASED: usize = 10_000;
 const JOBS_PER_PASS: usize = 5_000;
 /// Maximum number of jobs that are examined for `corelane status`. Each needs its document parsed.
 const MAX_EXAMINED: usize = 200;
+
+/// Selects what a release continues.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(default, rename_all = "camelCase", deny_unknown_fields)]
+pub struct ReleaseRequest {
+    /// Only this job.
+    pub job: Option<String>,
+    /// Only the jobs of this namespace.
+    pub namespace: Option<String>,
+    /// Also starts the tasks whose `delay` or `at` counts from the future.
+    pub tasks: bool,
+    /// Only reports what would be released.
+    pub dry_run: bool,
+}
+
+/// The result of a release.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Released {
+    /// Up to 10,000 schedules.
+    pub schedules: Vec<ReleasedSchedule>,
+    /// The number of held tasks of each job. They were started only if the request has `tasks`.
+    pub held_tasks: BTreeMap<String, usize>,
+}
 
 /// A schedule that was released.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -108,65 +134,98 @@ impl Scheduler {
         described.collect()
     }
 
-    /// The schedules that [`Self::release_schedules`] would release now.
+    /// Lets up to [`MAX_RELEASED`] held schedules continue from `now`, and starts held tasks if the
+    /// request asks for that.
     ///
     /// # Errors
     /// When there is no such job.
-    pub fn plan_release(
-        &self,
-        job: Option<&str>,
-        now: Timestamp,
-    ) -> Result<Vec<ReleasedSchedule>, UnknownJob> {
-        let state = &self.model.state;
-        let describe = |job: &str| {
-            let period = self.held_period(job, now)?;
-            let is_in_period = |id: &_| {
-                state.run(*id).is_some_and(|run| {
-                    run.cause == Cause::Schedule && period.contains(&run.scheduled)
-                })
-            };
-
-            Some(ReleasedSchedule {
-                job: job.into(),
-                from: format!("{:.0}", period.start()),
-                until: format!("{:.0}", period.end()),
-                runs: state.runs_of(job).all().filter(is_in_period).map(|id| id.0).collect(),
-            })
-        };
-
-        if let Some(job) = job {
-            return Ok(describe(&self.model.name(job)?).into_iter().collect());
-        }
-        let ahead = state.records_after("").filter(|(_, record)| is_ahead(record, now));
-        Ok(ahead.filter_map(|(job, _)| describe(job)).take(MAX_RELEASED).collect())
-    }
-
-    /// Lets the held schedule of one job, or of up to [`MAX_RELEASED`] jobs, continue from `now`.
-    ///
-    /// # Errors
-    /// When there is no such job.
-    pub fn release_schedules(
+    pub fn release(
         &mut self,
-        job: Option<&str>,
+        request: &ReleaseRequest,
         now: Timestamp,
-    ) -> Result<(), UnknownJob> {
+    ) -> Result<Released, UnknownJob> {
         // Finer times make the record larger.
         let now = Timestamp::from_millisecond(now.as_millisecond()).unwrap_or(now);
+        let only = request.job.as_deref().map(|job| self.model.name(job)).transpose()?;
+        let is_selected = |job: &str| {
+            only.as_deref().is_none_or(|only| only == job)
+                && request.namespace.as_deref().is_none_or(|it| it == split_name(job).0)
+        };
 
-        for ReleasedSchedule { job, .. } in self.plan_release(job, now)? {
-            let Some(mut record) = self.model.state.job(&job) else { continue };
+        let records = self.model.state.records_after("");
+        let ahead = records.filter(|(job, record)| is_ahead(record, now) && is_selected(job));
+        let schedules = ahead.filter_map(|(job, _)| self.plan_release(job, now));
+        let schedules: Vec<_> = schedules.take(MAX_RELEASED).collect();
 
-            // Otherwise a backfill would skip these times, even if their real runs are missed.
-            record.done.remove(Span { after: now, until: Timestamp::MAX });
-            record.dropped.take_if(|dropped| dropped.at > now);
-            record.since = record.since.min(now);
-            record.decided = now;
+        let tasks = self.held_tasks(is_selected, now);
+        let held_tasks = tasks.iter().map(|(job, runs)| (job.to_string(), runs.len())).collect();
 
-            self.record(Change::Job(job.as_str().into(), record));
-            self.model.known.get_mut().forget(&job);
-            self.held_schedules.jobs.remove(job.as_str());
-            self.recheck(&job);
+        if !request.dry_run {
+            schedules.iter().for_each(|schedule| self.release_schedule(&schedule.job, now));
+            if request.tasks {
+                self.start_held_tasks(tasks, now);
+            }
         }
-        Ok(())
+        Ok(Released { schedules, held_tasks })
+    }
+
+    fn plan_release(&self, job: &str, now: Timestamp) -> Option<ReleasedSchedule> {
+        let state = &self.model.state;
+        let period = self.held_period(job, now)?;
+        let is_in_period = |id: &_| {
+            state
+                .run(*id)
+                .is_some_and(|run| run.cause == Cause::Schedule && period.contains(&run.scheduled))
+        };
+
+        Some(ReleasedSchedule {
+            job: job.into(),
+            from: format!("{:.0}", period.start()),
+            until: format!("{:.0}", period.end()),
+            runs: state.runs_of(job).all().filter(is_in_period).map(|id| id.0).collect(),
+        })
+    }
+
+    fn release_schedule(&mut self, job: &str, now: Timestamp) {
+        let Some(mut record) = self.model.state.job(job) else { return };
+
+        // Otherwise a backfill would skip these times, even if their real runs are missed.
+        record.done.remove(Span { after: now, until: Timestamp::MAX });
+        record.dropped.take_if(|dropped| dropped.at > now);
+        record.since = record.since.min(now);
+        record.decided = now;
+
+        self.record(Change::Job(job.into(), record));
+        self.model.known.get_mut().forget(job);
+        self.held_schedules.jobs.remove(job);
+        self.recheck(job);
+    }
+
+    /// The tasks of each selected job whose delay counts from the future.
+    fn held_tasks(
+        &self,
+        is_selected: impl Fn(&str) -> bool,
+        now: Timestamp,
+    ) -> BTreeMap<JobName, Vec<RunId>> {
+        let mut held = BTreeMap::<_, Vec<_>>::new();
+
+        for (job, tasks) in self.model.state.tasks().jobs().filter(|(job, _)| is_selected(job)) {
+            for (id, times) in tasks.times_from(RunId(0)) {
+                if times.is_some_and(|times| times.is_delayed_from_future(now)) {
+                    held.entry(job.clone()).or_default().push(id);
+                }
+            }
+        }
+        held
+    }
+
+    fn start_held_tasks(&mut self, tasks: BTreeMap<JobName, Vec<RunId>>, now: Timestamp) {
+        for (job, runs) in tasks {
+            for runs in runs.chunks(MAX_RUNS_PER_CHANGE) {
+                self.record(Change::Task(TaskChange::Repeat(job.clone(), runs.into(), now)));
+            }
+            self.queues.resume(&job, now);
+        }
+        self.begin_review();
     }
 }

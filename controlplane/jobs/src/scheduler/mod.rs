@@ -83,7 +83,7 @@ pub use self::fan_out::StepContext;
 use self::fleet::Fleet;
 use self::graphs::Graphs;
 use self::held_schedules::HeldSchedules;
-pub use self::held_schedules::{MAX_RELEASED, ReleasedSchedule};
+pub use self::held_schedules::{MAX_RELEASED, ReleaseRequest, Released, ReleasedSchedule};
 pub(crate) use self::job_search::{FoundJobs, JobOrder};
 pub use self::job_search::{JobCursor, JobSearch};
 use self::model::Model;

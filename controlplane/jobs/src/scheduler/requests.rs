@@ -9,6 +9,7 @@ use super::pipeline_run::RunsToRepeat;
 use super::request_error::{RequestError, UnknownJob};
 use super::workers::kind;
 use super::{RunStatus, Scheduler};
+use crate::disk_budget::DiskLimits;
 use crate::state::{Change, Ending, Phase, RunId};
 use crate::submissions::Submission;
 
@@ -117,7 +118,16 @@ impl Scheduler {
 
     /// Remembers the response to a request with an idempotency key.
     pub(crate) fn remember(&mut self, submission: Submission) {
+        // The key ages by the period in which it was used.
+        self.model.uptime.advance(submission.at);
+        self.store_uptime_if_due();
+
         self.record(Change::Submission(submission));
+    }
+
+    /// Stores the limits of the members' disks, if they have changed.
+    pub(crate) fn store_disk_limits(&mut self, limits: &DiskLimits) {
+        self.record_some(limits.change_from(self.model.state.disk_limits()));
     }
 
     /// Cancels a run, or deletes a waiting or failed task.

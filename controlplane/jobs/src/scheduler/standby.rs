@@ -219,7 +219,7 @@ mod tests {
 
         let mut standby = Standby::default();
         standby.follow_documents(documents, leader.state(), start);
-        leader.release_schedules(None, start).expect("no job is named");
+        leader.release(&crate::ReleaseRequest::default(), start).expect("no job is named");
 
         let mut next = Scheduler::take_over(leader.state().clone(), standby, start);
         join(&mut next, start);

@@ -10,6 +10,7 @@ use super::run::{
 };
 use super::uptime::{self, Uptime};
 use super::{Change, DroppedRun, GraphRef, JobRecord, JobRuns, State};
+use crate::disk_budget::DiskLimits;
 use crate::finished_spans::Span;
 use crate::run_result::RunResult;
 use crate::tasks::TaskChange;
@@ -46,6 +47,9 @@ impl State {
                 self.enter(run, Phase::Waiting(at));
             }
             Change::Cancel(uptime::CARRIER, text) => self.uptime = Uptime::parse(&text),
+            Change::Cancel(DiskLimits::CARRIER, text) => {
+                self.disk_limits = DiskLimits::parse(&text)
+            }
             Change::Cancel(run, detail) => {
                 self.with_run(run, |run| (run.cancelled, run.detail) = (true, detail));
             }
@@ -61,7 +65,7 @@ impl State {
             }
             Change::Parameters(run, values) => self.with_run(run, |run| run.parameters = values),
             Change::Notification(change) => self.notifications.apply(change),
-            Change::Submission(submission) => self.submissions.insert(submission),
+            Change::Submission(submission) => self.submissions.insert(submission, &self.uptime),
             Change::Open(run, open) => {
                 self.with_run(run, |run| {
                     run.open = open;

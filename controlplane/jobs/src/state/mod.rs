@@ -29,6 +29,7 @@ use documents::packed_map::PackedMap;
 use documents::schedule::JobName;
 
 use super::FastMap;
+use super::disk_budget::DiskLimits;
 pub use super::job_record::{DroppedRun, JobRecord, JobRuns};
 use super::notifications::Notifications;
 use super::run_result::OutputBudget;
@@ -60,6 +61,7 @@ pub struct State {
     submissions: Submissions,
     tasks: Tasks,
     uptime: Uptime,
+    disk_limits: DiskLimits,
 }
 
 impl Default for State {
@@ -81,6 +83,7 @@ impl Default for State {
             submissions: Submissions::default(),
             tasks: Tasks::default(),
             uptime: Uptime::default(),
+            disk_limits: DiskLimits::default(),
         }
     }
 }
@@ -162,6 +165,11 @@ impl State {
     /// The periods in which a scheduler has run, as they were last stored.
     pub(crate) fn uptime(&self) -> &Uptime {
         &self.uptime
+    }
+
+    /// The room that the members' disks have for tasks, as it was last stored.
+    pub(crate) fn disk_limits(&self) -> &DiskLimits {
+        &self.disk_limits
     }
 
     /// The jobs whose names follow `name`, with their records.
@@ -262,6 +270,7 @@ impl State {
             submissions: self.submissions.clone(),
             tasks: self.tasks.clone(),
             uptime: self.uptime.clone(),
+            disk_limits: self.disk_limits.clone(),
         }
     }
 
@@ -290,8 +299,9 @@ impl State {
         let submissions = self.submissions.iter().cloned().map(Change::Submission);
         let restored = self.tasks.restored.clone().map(TaskChange::Restored).map(Change::Task);
         let uptime = (self.uptime != Uptime::default()).then(|| self.uptime.to_change());
+        let disk_limits = self.disk_limits.change_from(&DiskLimits::default());
 
-        let all = counters.chain(uptime).chain(jobs).chain(runs);
+        let all = counters.chain(uptime).chain(disk_limits).chain(jobs).chain(runs);
         all.chain(notifications).chain(submissions).chain(restored)
     }
 }

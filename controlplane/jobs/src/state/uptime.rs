@@ -38,6 +38,28 @@ impl Period {
     }
 }
 
+/// The difference on the clock between two consecutive periods: a step, or downtime.
+fn gap(pair: &[Period]) -> i64 {
+    pair[1].start - pair[0].end
+}
+
+/// The downtime between the first and the last of `periods`. A start under a clock that is ahead looks
+/// like downtime, so a later step back takes that much of it away.
+fn downtime_between(periods: &[Period]) -> i64 {
+    let step = |pair: &[Period]| gap(pair) - pair[1].downtime;
+    let set_back = -periods.windows(2).map(step).sum::<i64>();
+
+    let mut later_steps = 0;
+    let mut refuted = 0;
+    for pair in periods.windows(2).rev() {
+        later_steps += step(pair);
+        refuted += (-later_steps - refuted).min(pair[1].downtime).max(0);
+    }
+
+    let recorded: i64 = periods.iter().skip(1).map(|period| period.downtime).sum();
+    recorded - refuted.min(set_back).max(0)
+}
+
 /// The periods in which a scheduler has run, in that order. Their times may overlap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Uptime {
@@ -123,7 +145,7 @@ impl Uptime {
         let own = self.periods[index];
         let later = &self.periods[index + 1..];
         let uptime: i64 = later.iter().map(|period| period.end - period.start).sum();
-        let downtime: i64 = later.iter().map(|period| period.downtime).sum();
+        let downtime = downtime_between(&self.periods[index..]);
 
         Age {
             uptime: SignedDuration::from_millis((own.end - at.max(own.start)).max(0) + uptime),
@@ -135,9 +157,9 @@ impl Uptime {
     /// future and in no period.
     pub(crate) fn correct(&self, at: Timestamp) -> Option<Timestamp> {
         let later = self.periods.get(self.period_of(at.as_millisecond())?..)?;
-        let step = |pair: &[Period]| pair[1].start - pair[0].end - pair[1].downtime;
+        let gaps: i64 = later.windows(2).map(gap).sum();
 
-        at.checked_add(SignedDuration::from_millis(later.windows(2).map(step).sum())).ok()
+        at.checked_add(SignedDuration::from_millis(gaps - downtime_between(later))).ok()
     }
 
     fn period_of(&self, at: i64) -> Option<usize> {
@@ -203,6 +225,21 @@ mod tests {
 
             let corrected = [90, wrong + 1, 20_000].map(|at| uptime.correct(hour(at)));
             assert_eq!(corrected, [Some(hour(90)), Some(hour(101)), None]);
+        }
+    }
+
+    #[test]
+    fn a_start_under_a_clock_that_is_ahead_is_no_downtime_once_that_is_corrected() {
+        for correct in [Uptime::step, Uptime::resume] {
+            let mut uptime = Uptime::default();
+            uptime.resume(hour(0));
+            uptime.advance(hour(10));
+            uptime.resume(hour(9_613));
+            uptime.advance(hour(9_614));
+            correct(&mut uptime, hour(14));
+
+            assert_eq!(hours_of_age(&uptime, 5), [6, 9]);
+            assert_eq!(uptime.correct(hour(5)), Some(hour(5)));
         }
     }
 

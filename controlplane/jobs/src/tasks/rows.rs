@@ -1,5 +1,7 @@
 //! The stored form of tasks. It is binary, and follows the JSON of a log record or a snapshot.
 
+use std::collections::HashSet;
+use std::ops::Range;
 use std::sync::Arc;
 
 use documents::packed_map::{put_number, take_number};
@@ -11,6 +13,9 @@ use crate::state::{Ending, RunId};
 
 /// Size from which a snapshot begins further [`Rows`].
 const CHUNK_BYTES: usize = 256 << 10;
+
+/// The years 2000 to 2200. In damaged rows, another time shows that no row begins there.
+const PLAUSIBLE_TIMES: Range<Millis> = 946_684_800_000..7_258_118_400_000;
 
 const NEW: u64 = 0;
 const STARTED: u64 = 1;
@@ -34,6 +39,15 @@ impl Row {
     pub(super) fn run(&self) -> RunId {
         let (Self::Task(run, _) | Self::Remembered(_, run, _) | Self::Outcome(run, _)) = self;
         *run
+    }
+
+    fn is_plausible(&self, last_run: RunId) -> bool {
+        let time = match self {
+            Self::Task(_, task) => task.fields().created,
+            Self::Remembered(.., at) => *at,
+            Self::Outcome(_, outcome) => outcome.ended,
+        };
+        (RunId(1)..=last_run).contains(&self.run()) && PLAUSIBLE_TIMES.contains(&time)
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
@@ -118,6 +132,37 @@ impl Rows {
         mut rows: impl Iterator<Item = Row>,
     ) -> impl Iterator<Item = Self> {
         std::iter::from_fn(move || Self::encode(job, &mut rows, CHUNK_BYTES))
+    }
+
+    /// The job's name with which `stored` rows begin; `None` if that cannot be a name.
+    pub(crate) fn job_of(mut stored: &[u8]) -> Option<&str> {
+        let job = std::str::from_utf8(take_bytes(&mut stored)).ok()?;
+        job.bytes().all(|byte| byte.is_ascii_graphic()).then_some(job)
+    }
+
+    /// The plausible ones of damaged rows. `seen` has the numbers of the tasks that were kept so far.
+    pub(crate) fn recover(
+        stored: &[u8],
+        last_run: RunId,
+        seen: &mut HashSet<RunId>,
+    ) -> Option<Self> {
+        let job = Self::job_of(stored)?;
+        let mut rest = stored;
+        take_bytes(&mut rest);
+
+        let mut rows = Vec::new();
+        while !rest.is_empty() {
+            let mut after = rest;
+            let row = Row::decode(&mut after).filter(|row| match row {
+                _ if !row.is_plausible(last_run) => false,
+                Row::Task(run, _) => !job.is_empty() && seen.insert(*run),
+                Row::Remembered(..) | Row::Outcome(..) => job.is_empty(),
+            });
+
+            rest = if row.is_some() { after } else { &rest[1..] };
+            rows.extend(row);
+        }
+        Self::encode(job, &mut rows.into_iter(), usize::MAX)
     }
 
     pub(super) fn decode(&self) -> (&str, impl Iterator<Item = Row>) {

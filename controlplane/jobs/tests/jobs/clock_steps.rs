@@ -2,6 +2,7 @@
 
 use jiff::SignedDuration;
 use jobs::Ending::{Failed, Succeeded, TimedOut};
+use jobs::ReleaseRequest;
 use serde_json::json;
 
 use super::harness::{Harness, job};
@@ -113,15 +114,27 @@ fn only_the_delay_of_a_user_outlasts_a_clock_that_was_ahead() {
     enqueue(&mut harness, "a", json!([{"delay": "2d"}])).expect("room");
 
     harness.step_clock(400 * DAY);
-    enqueue(&mut harness, "a", json!([{}, {"id": "late", "delay": "30s"}])).expect("room");
+    enqueue(&mut harness, "a", json!([{}, {"id": "late", "delay": "30s"}, {"delay": "1h"}]))
+        .expect("room");
     harness.step_clock(-400 * DAY);
     harness.scheduler.pause("a", false).expect("a job");
 
     harness.after(MINUTE);
     assert_eq!(running(&harness), [2]);
-    assert!(harness.scheduler.health().held_tasks["a"].starts_with("'late' was enqueued at 2028-"));
+    let problem = &harness.scheduler.health().held_tasks["a"];
+    assert!(problem.starts_with("2 in all; 'late' was enqueued at 2028-"), "{problem}");
 
     harness.scheduler.cancel(jobs::RunId(3), harness.now).expect("a task");
+    assert!(harness.scheduler.health().held_tasks["a"].starts_with("1 in all; 4 was"));
+
+    for (tasks, dry_run, expected) in [(false, false, 1), (true, true, 1), (true, false, 2)] {
+        let request = ReleaseRequest { tasks, dry_run, ..ReleaseRequest::default() };
+        let released = harness.scheduler.release(&request, harness.now).expect("no job is named");
+        assert_eq!(released.held_tasks["a"], 1);
+
+        harness.after(1);
+        assert_eq!(running(&harness), [2, 4][..expected]);
+    }
     assert!(harness.scheduler.health().held_tasks.is_empty());
 }
 
@@ -157,13 +170,19 @@ fn a_held_schedule_is_reported_until_it_is_released() {
         ["new", "tick"]
     );
 
-    let plan = harness.scheduler.plan_release(Some("tick"), harness.now).expect("a job");
+    let elsewhere = ReleaseRequest { namespace: Some("ops".into()), ..ReleaseRequest::default() };
+    assert_eq!(harness.scheduler.release(&elsewhere, harness.now).expect("no job").schedules, []);
+
+    let preview =
+        ReleaseRequest { job: Some("tick".into()), dry_run: true, ..ReleaseRequest::default() };
+    let plan = harness.scheduler.release(&preview, harness.now).expect("a job").schedules;
+    assert_eq!(harness.scheduler.health().held_schedules.len(), 2);
     let expected = json!([
         {"job": "tick", "from": "2027-01-01T00:06:00Z", "until": "2028-02-05T00:00:00Z", "runs": [1]},
     ]);
     assert_eq!(json!(plan), expected);
 
-    harness.scheduler.release_schedules(None, harness.now).expect("no job is named");
+    harness.scheduler.release(&ReleaseRequest::default(), harness.now).expect("no job is named");
     assert!(harness.scheduler.health().held_schedules.is_empty());
     assert_eq!(harness.after(MINUTE), "new tick");
 }

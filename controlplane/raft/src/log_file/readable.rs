@@ -4,6 +4,7 @@
 use std::io;
 use std::path::Path;
 
+use atomic_file::readable::{self, Readable};
 use base::file::{
     BLOCK_BYTES, FileHeader, FileKind, FrameHead, HeaderError, NodeId, Salt, ScanEnd, Scanned,
     SegmentScan,
@@ -17,6 +18,8 @@ pub(crate) struct ReadableLog {
     pub(crate) records: Vec<Record>,
     /// One line for each part that was skipped.
     pub(crate) damage: Vec<String>,
+    /// One line for each file that had an I/O error.
+    pub(crate) failures: Vec<String>,
 }
 
 struct Segment {
@@ -30,7 +33,7 @@ impl ReadableLog {
     /// Reads the log in `dir`. `owner` is the ID of the data directory, if it is known.
     ///
     /// # Errors
-    /// On an I/O error, or if a newer release has written the log.
+    /// If `dir` cannot be listed, or a newer release has written the log.
     pub(crate) fn read(dir: &Path, owner: Option<u64>) -> io::Result<Self> {
         let mut names = Vec::new();
         for entry in std::fs::read_dir(dir)? {
@@ -54,9 +57,18 @@ impl ReadableLog {
         Ok(log)
     }
 
+    /// The readable blocks of a file of the group; `None` if it cannot be opened.
+    pub(crate) fn read_file(&mut self, path: &Path) -> Option<Vec<u8>> {
+        let mut fail = |error| self.failures.push(format!("{}: {error}", path.display()));
+
+        let Readable { bytes, error } = readable::read(path).map_err(&mut fail).ok()?;
+        error.into_iter().for_each(fail);
+        Some(bytes)
+    }
+
     fn open_segment(&mut self, path: &Path, owner: Option<u64>) -> io::Result<Option<Segment>> {
         let name = path.display().to_string();
-        let bytes = std::fs::read(path)?;
+        let Some(bytes) = self.read_file(path) else { return Ok(None) };
 
         let head = match FileHeader::decode(&bytes, FileKind::Raft) {
             Ok(header) if owner.is_some_and(|owner| header.node != NodeId(owner)) => {

@@ -9,7 +9,7 @@ use documents::configuration::ConfigState;
 use jobs::{PausedJobs, StoredJobs};
 
 use super::archive::{Archive, create_dir, give_to_owner};
-use super::{Part, StoredState};
+use super::{Part, StoredState, Unreadable};
 use crate::cluster::files::{self, CONFIGURATION};
 use crate::cluster::{ClusterIdentity, identity};
 use crate::placement;
@@ -66,9 +66,17 @@ pub enum ConvertError {
     /// There is nothing to keep.
     #[error("there is no configuration in it")]
     NoConfiguration,
-    /// A file that is to be kept is unreadable. The message includes the remedy.
-    #[error("{0}")]
-    Unreadable(String),
+    /// A file that is to be kept is inaccessible, or of a newer release.
+    #[error(transparent)]
+    Unreadable(Unreadable),
+    /// A file that is to be kept is damaged.
+    #[error("{file}\n{remedy}")]
+    Damaged {
+        /// The damaged file.
+        file: Unreadable,
+        /// The steps that keep its readable part.
+        remedy: String,
+    },
     /// A file cannot be written or moved.
     #[error("{0}; nothing is lost, so correct that and repeat the command")]
     Io(#[from] io::Error),
@@ -214,10 +222,10 @@ impl StoredState {
             return Ok(());
         };
 
-        Err(ConvertError::Unreadable(match file.is_damage {
-            true => format!("{}\n{}", file.message, self.how_to_salvage()),
-            false => file.message.clone(),
-        }))
+        Err(match file.is_damage {
+            true => ConvertError::Damaged { file: file.clone(), remedy: self.how_to_salvage() },
+            false => ConvertError::Unreadable(file.clone()),
+        })
     }
 
     /// Returns the configuration without `spec.cluster`, and describes it in `converted`.

@@ -1,12 +1,15 @@
 //! Keeps a member that has lost its file `cluster/node` from starting as a single node. It would be a
 //! second writable copy, and run the cluster's schedules again.
 
+use std::io;
 use std::path::{Path, PathBuf};
 
 use jobs::StoredJobs;
 
-use super::StoredState;
-use crate::cluster::files::Files;
+use super::archive::{Archive, create_dir};
+use super::convert::RAFT_DIR;
+use super::{StoredState, has_files};
+use crate::cluster::files::{self, Files};
 use crate::cluster::{CONFIG_DIR, FIRST_NODE, JOBS_DIR};
 
 /// A data directory has the Raft logs of a cluster, but no membership.
@@ -38,6 +41,24 @@ pub fn check_membership(directory: &Path) -> Result<(), LostMembership> {
         true => Ok(()),
         false => Err(LostMembership { directory: directory.to_owned() }),
     }
+}
+
+/// Moves the CA and the Raft logs of an interrupted bootstrap aside, before the node joins another
+/// cluster. Its entries would pass for those of that cluster.
+pub(in crate::cluster) fn archive_interrupted_bootstrap(directory: &Path) -> io::Result<()> {
+    if ![CONFIG_DIR, JOBS_DIR, files::DIR].iter().any(|name| has_files(&directory.join(name))) {
+        return Ok(());
+    }
+
+    // Logs without a CA would look like those of a member.
+    let mut archive = Archive::new(directory);
+    archive.take(RAFT_DIR)?;
+    archive.take(files::DIR)?;
+
+    if let Some(path) = archive.finish() {
+        tracing::warn!("the files of an interrupted bootstrap are moved to {}", path.display());
+    }
+    create_dir(directory, &directory.join(RAFT_DIR))
 }
 
 impl StoredState {

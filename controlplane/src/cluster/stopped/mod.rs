@@ -23,6 +23,7 @@ use super::machine::{ConfigMachine, Replicated};
 use super::{CONFIG_DIR, ClusterIdentity, JOBS_DIR};
 pub use archive::is_archive;
 pub use convert::{ConvertError, Converted, Keep, KeptIdentity};
+pub(super) use lost_membership::archive_interrupted_bootstrap;
 pub use lost_membership::{LostMembership, check_membership};
 pub use summary::{CacheCopy, MemberRole, Summary};
 
@@ -39,10 +40,13 @@ pub enum Part {
     OwnJobs,
     /// The file `identity`.
     Identity,
+    /// The file `replication`.
+    Checkpoint,
 }
 
 /// A file, or a range of one, that cannot be read.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{message}")]
 pub struct Unreadable {
     /// The part to which the file belongs.
     pub part: Part,
@@ -91,7 +95,8 @@ impl StoredState {
         let served = stored_file::read(&directory.join(CONFIGURATION), CONFIGURATION);
         let served: Option<ConfigState> = state.checked(Part::Configuration, served).flatten();
         let logged = state.replicated().map(|it| ConfigState::clone(&it.configuration));
-        state.configuration = served.into_iter().chain(logged).max_by_key(ConfigState::revision);
+        // Of equal revisions the file wins, since a damaged snapshot may be altered.
+        state.configuration = logged.into_iter().chain(served).max_by_key(ConfigState::revision);
 
         // An unfinished leave may have replaced the node's own log by a copy of the cluster's.
         let unfinished = state.member.as_ref().and_then(|_| archive::find_unfinished(directory));
@@ -100,6 +105,13 @@ impl StoredState {
         match StoredJobs::read_standalone(unfinished.as_deref().unwrap_or(directory), &mut damage) {
             Ok(jobs) => state.own_jobs = jobs,
             Err(error) => state.add_failure(Part::OwnJobs, error),
+        }
+
+        let has_jobs =
+            state.configuration.as_ref().is_some_and(|it| !it.documents().jobs().is_empty());
+        let job_log = directory.join(convert::JOB_LOG);
+        if has_jobs && state.member.is_none() && matches!(job_log.try_exists(), Ok(false)) {
+            damage.push(format!("{} is missing", job_log.display()));
         }
         state.add_damage(Part::OwnJobs, damage);
 
@@ -128,6 +140,12 @@ impl StoredState {
         let saved = self.checked(Part::Cluster, Files::read(&directory)).flatten();
         let authorities = Files::read_authorities(&directory);
         let authorities = self.checked(Part::Cluster, authorities).unwrap_or_default();
+
+        let logs = [CONFIG_DIR, JOBS_DIR].map(|name| directory.join(name));
+        let missing = logs.iter().filter(|dir| saved.is_some() && !has_files(dir));
+        let missing = missing.map(|dir| format!("the Raft log in {} is missing", dir.display()));
+        self.add_damage(Part::Cluster, missing.collect());
+
         let mut member = StoredMember { saved, authorities, ..StoredMember::default() };
 
         let config = self.read_log(CONFIG_DIR, |dir| {
@@ -165,6 +183,7 @@ impl StoredState {
         match read(&dir) {
             Ok((state, mut replayed)) => {
                 self.add_damage(Part::Cluster, std::mem::take(&mut replayed.damage));
+                replayed.failures.iter().for_each(|it| self.add_failure(Part::Cluster, it));
                 Some((state, replayed))
             }
             Err(error) => {

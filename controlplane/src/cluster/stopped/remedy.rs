@@ -25,6 +25,11 @@ impl StoredState {
                  backup, or apply the documents again: that file has them as JSON"
                     .into()
             }
+            (Part::Checkpoint, _) => {
+                "start the node: it does not count its keys as a copy, and resyncs from one in sync. \
+                 If there is none, `corelane salvage` keeps its keys"
+                    .into()
+            }
             (Part::Identity, _) => {
                 "move the file identity away: the next cluster then gets a new one".into()
             }

@@ -39,6 +39,25 @@ const REPLACE: &str = "A node whose disk is from before a `corelane cluster rota
 /// The remedy for two nodes that disagree about the dates of a certificate.
 const CORRECT_CLOCKS: &str = "Correct the clocks of both nodes. They then connect by themselves.";
 
+/// Keeps [`MAX_PER_KIND`] problems of each kind. The last of them says if others are left out.
+fn limit_each_kind(problems: Vec<Problem>) -> Vec<Problem> {
+    let mut totals = BTreeMap::<String, usize>::new();
+    problems.iter().for_each(|problem| *totals.entry(problem.kind.clone()).or_default() += 1);
+
+    let mut listed = BTreeMap::<String, usize>::new();
+    let limited = problems.into_iter().filter_map(|mut problem| {
+        let count = listed.entry(problem.kind.clone()).or_default();
+        *count += 1;
+
+        let omitted = totals[&problem.kind].saturating_sub(MAX_PER_KIND);
+        if *count == MAX_PER_KIND && omitted > 0 {
+            problem.cause += &format!(" (at least {omitted} more of this kind are not listed)");
+        }
+        (*count <= MAX_PER_KIND).then_some(problem)
+    });
+    limited.collect()
+}
+
 /// The cluster status, node health reports and mesh traffic from which the problems in
 /// `corelane status` are derived.
 #[derive(Default)]
@@ -162,12 +181,7 @@ impl Observations {
         }
         self.blame_expired_certificate(&mut problems);
         self.blame_clocks(&mut problems);
-        let mut counts = BTreeMap::<String, usize>::new();
-        problems.retain(|problem| {
-            let count = counts.entry(problem.kind.clone()).or_default();
-            *count += 1;
-            *count <= MAX_PER_KIND
-        });
+        let mut problems = limit_each_kind(problems);
         problems.sort_by_key(|problem| problem.severity);
         problems
     }

@@ -202,3 +202,13 @@ fn lost_sidecars_and_expiring_credentials_are_listed() {
     ];
     assert_eq!(problems(&nodes.map(|status| (status, json!({})))), expected);
 }
+
+#[test]
+fn the_last_listed_problem_of_a_kind_counts_the_others() {
+    let problems = (0..23).map(|job| kinds::JOB_SCHEDULE_HELD.problem(job.to_string(), "held"));
+    let listed = limit_each_kind(problems.collect());
+
+    assert_eq!(listed.len(), MAX_PER_KIND);
+    assert_eq!(listed[18].cause, "held");
+    assert_eq!(listed[19].cause, "held (at least 3 more of this kind are not listed)");
+}

@@ -1,9 +1,12 @@
 //! The job log of a stopped node: reads it despite damage, and replaces it.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{DirBuilder, File};
 use std::io::{self, BufRead, BufReader, Read};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
+
+use atomic_file::readable::{self, Readable};
+use rustix::io::Errno;
 
 use super::{
     HEAD, LogFile, LogFileError, MAX_HEADER_BYTES, NAME, decode, identity, payload, replay,
@@ -38,11 +41,14 @@ impl LogFile {
                 }
                 return Ok(Some(replayed.state));
             }
+            Err(LogFileError::Io(_, error)) if Errno::from_io_error(&error) == Some(Errno::IO) => {}
             Err(error @ LogFileError::Io(..)) => return Err(error),
             Err(LogFileError::Damaged(..)) => {}
         }
 
-        let bytes = fs::read(&path).map_err(failed)?;
+        let Readable { bytes, error } = readable::read(&path).map_err(failed)?;
+        damage.extend(error.map(|error| failed(error).to_string()));
+
         let newer = || {
             let reason = "a newer version of corelane has written it; install that version";
             LogFileError::Io(path.clone(), io::Error::other(reason))
@@ -99,6 +105,8 @@ fn stored_identity(path: &Path) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::replication::log::Log;
     use crate::state::Change;

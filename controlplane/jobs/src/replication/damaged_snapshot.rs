@@ -1,0 +1,140 @@
+//! Reads the jobs and tasks in a damaged snapshot of the Raft group, for `salvage`.
+//!
+//! A snapshot has only one checksum. So this keeps each change and task that still decodes, and damage
+//! within a value goes unnoticed.
+
+use std::collections::HashSet;
+
+use crate::state::{Change, RunId, State};
+use crate::tasks::{Rows, TaskChange};
+
+/// The end of the JSON in a snapshot with tasks.
+const JSON_END: &[u8] = b"]}\0";
+const LENGTH_BYTES: usize = size_of::<u32>();
+/// No chunk of rows is longer. Four bytes of JSON are, when read as a length.
+const MAX_CHUNK_BYTES: usize = 8 << 20;
+
+/// A length and the rows of one job.
+struct Chunk<'a> {
+    job: &'a str,
+    /// The length of the whole chunk.
+    length: usize,
+}
+
+impl<'a> Chunk<'a> {
+    /// The chunk with which `bytes` seem to begin.
+    fn at(bytes: &'a [u8]) -> Option<Self> {
+        let (length, rows) = bytes.split_first_chunk()?;
+        let length = u32::from_le_bytes(*length) as usize;
+        if !(1..=MAX_CHUNK_BYTES).contains(&length) {
+            return None;
+        }
+
+        let job = Rows::job_of(rows.get(..length).unwrap_or(rows))?;
+        Some(Self { job, length: LENGTH_BYTES + length })
+    }
+}
+
+pub(super) fn read(snapshot: &[u8]) -> State {
+    let mut state = State::default();
+    let mut rest = read_changes(snapshot, &mut state);
+    let last_run = Some(state.next_run().0 - 1).filter(|run| *run > 0).unwrap_or(u32::MAX.into());
+    let mut seen = HashSet::new();
+
+    while !rest.is_empty() {
+        let chunk = Chunk::at(rest);
+        let is_boundary = |at: &usize| {
+            rest.get(*at..).is_some_and(|next| next.is_empty() || Chunk::at(next).is_some())
+        };
+        let next_known = || (1..rest.len()).find(|at| is_of_known_job(&rest[*at..], &state));
+
+        let end = chunk.as_ref().map(|chunk| chunk.length).filter(is_boundary);
+        let end = end.or_else(next_known).unwrap_or(rest.len());
+
+        // A wrong length would otherwise give this job the tasks of one whose name is lost.
+        let own_end = chunk.map_or(end, |chunk| chunk.length.min(end));
+        let stored = rest.get(LENGTH_BYTES..own_end).unwrap_or_default();
+        if let Some(rows) = Rows::recover(stored, RunId(last_run), &mut seen) {
+            state.apply(Change::Task(TaskChange::Add { rows }));
+        }
+        rest = &rest[end..];
+    }
+    state
+}
+
+/// Applies the changes that decode, and returns the bytes after the JSON.
+fn read_changes<'a>(mut rest: &'a [u8], state: &mut State) -> &'a [u8] {
+    while !rest.is_empty() && !is_of_known_job(rest, state) {
+        if let Some(rows) = rest.strip_prefix(JSON_END).filter(|rows| Chunk::at(rows).is_some()) {
+            return rows;
+        }
+
+        let mut changes = serde_json::Deserializer::from_slice(rest).into_iter::<Change>();
+        let change = rest.starts_with(b"{").then(|| changes.next()?.ok()).flatten();
+        let length = if change.is_some() { changes.byte_offset() } else { 1 };
+
+        change.into_iter().for_each(|change| state.apply(change));
+        rest = &rest[length..];
+    }
+    rest
+}
+
+fn is_of_known_job(bytes: &[u8], state: &State) -> bool {
+    Chunk::at(bytes).is_some_and(|chunk| state.job(chunk.job).is_some())
+}
+
+#[cfg(test)]
+mod tests {
+    use raft::StateMachine;
+
+    use super::super::attachments;
+    use super::super::group::JobsMachine;
+    use super::*;
+    use crate::{NewTask, Scheduler};
+
+    const JOBS: [&str; 2] = ["mail", "report"];
+    const TASKS_PER_JOB: usize = 6;
+
+    fn snapshot() -> (State, Vec<u8>) {
+        let document = |name| {
+            format!(
+                "---\napiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {{name: {name}}}\n\
+                 spec: {{http: {{url: 'http://a/'}}}}\n"
+            )
+        };
+        let jobs = documents::load_text("a.yaml", &JOBS.map(document).concat(), 1).unwrap().jobs;
+        let now = "2027-01-01T00:00:00Z".parse().unwrap();
+        let mut scheduler = Scheduler::new(State::default(), jobs, 1, now);
+
+        let task = NewTask { body: Some(r#"{"remove":"mail"}"#.into()), ..NewTask::default() };
+        for job in JOBS {
+            scheduler.enqueue_tasks(job, &vec![task.clone(); TASKS_PER_JOB], now).unwrap();
+        }
+
+        let state = scheduler.state().clone();
+        let changes: Vec<_> = state.snapshot_without_tasks().collect();
+        let mut bytes =
+            format!(r#"{{"epoch":1,"changes":{}}}"#, serde_json::json!(changes)).into_bytes();
+        attachments::append(&mut bytes, state.tasks().snapshot()).unwrap();
+
+        JobsMachine::default().restore(&bytes).expect("the format of a snapshot");
+        (state, bytes)
+    }
+
+    #[test]
+    fn a_wrong_byte_loses_at_most_one_chunk_and_mostly_one_task() {
+        let (state, intact) = snapshot();
+        assert_eq!(read(&intact), state);
+
+        let mut large_losses = 0;
+        for at in 0..intact.len() {
+            let mut bytes = intact.clone();
+            bytes[at] ^= 1 << (at % 8);
+
+            let lost = (2 * TASKS_PER_JOB).checked_sub(read(&bytes).tasks().usage().tasks);
+            assert!(lost.is_some_and(|lost| lost <= TASKS_PER_JOB), "byte {at}: {lost:?}");
+            large_losses += usize::from(lost > Some(2));
+        }
+        assert!(large_losses < intact.len() / 20, "{large_losses} of {}", intact.len());
+    }
+}
