@@ -26,6 +26,7 @@ mod released_recovery;
 mod released_restore;
 mod released_switching;
 mod released_tasks;
+mod released_uptime;
 mod reload_command;
 pub(crate) mod scaling;
 mod stalls;

@@ -7,15 +7,15 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use super::history::History;
-use super::{Cluster, SOON};
-use support::eventually;
+use super::{Cluster, NODES, SOON};
+use support::{comes_about, eventually, notify};
 
 const DAY: i64 = 86_400;
 /// In seconds. Those of days and years make certificates invalid.
 const STEPS: [i64; 6] = [600, -600, 5 * DAY, -2 * DAY, 800 * DAY, -800 * DAY];
 
 /// The kinds of problems that a wrong clock can cause.
-const SYMPTOMS: [&str; 8] = [
+const SYMPTOMS: [&str; 9] = [
     "clock_skew",
     "no_quorum",
     "node_down",
@@ -24,7 +24,17 @@ const SYMPTOMS: [&str; 8] = [
     "certificate_invalid",
     "credential_expiring",
     "job_schedule_held",
+    "job_tasks_held",
 ];
+
+/// The role of the node whose clock steps. A step can move a role, so each one chooses the node anew.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Role {
+    Leader,
+    Scheduler,
+    /// A voter that neither leads nor schedules.
+    Follower,
+}
 
 impl Cluster {
     /// Sets the offset of node `n`'s clock. The node must never read an empty file.
@@ -34,13 +44,21 @@ impl Cluster {
         fs::rename(&next, self.clock(n)).expect("rename");
     }
 
-    /// Takes each step on the leader, and the largest ones on the scheduler of jobs, too.
-    pub(super) fn step_clocks(&self, history: &History) {
-        for seconds in STEPS {
-            self.step_clock(self.leader(), seconds, history);
-        }
-        for seconds in &STEPS[4..] {
-            self.step_clock(self.scheduler(), *seconds, history);
+    /// Takes each step on a node with `role`.
+    pub(super) fn step_clocks(&self, role: Role, history: &History) {
+        for (turn, seconds) in STEPS.into_iter().enumerate() {
+            let wrong = match role {
+                Role::Leader => self.leader(),
+                Role::Scheduler => self.scheduler(),
+                Role::Follower => {
+                    let leading = [self.leader(), self.scheduler()];
+                    let mut others = (0..NODES).filter(|n| !leading.contains(n)).cycle();
+                    others.nth(turn).expect("three are left")
+                }
+            };
+
+            notify(&format!("the clock of node {wrong} ({role:?}) steps by {seconds} s"));
+            self.step_clock(wrong, seconds, history);
         }
     }
 
@@ -53,8 +71,7 @@ impl Cluster {
         let witness = usize::from(wrong == 0);
 
         self.set_clock(wrong, &format!("{seconds:+}\n"));
-        eventually(&format!("only the clock that is {seconds} s off is named"), SOON, || {
-            let problems = self.symptoms(witness).unwrap_or_default();
+        self.await_symptoms(witness, "only the wrong clock is named", |problems| {
             let skewed = problems.iter().filter(|problem| problem["kind"] == "clock_skew");
             skewed.map(|problem| &problem["nodes"][0]).eq([&name])
         });
@@ -62,11 +79,21 @@ impl Cluster {
         self.await_next_run();
 
         self.set_clock(wrong, "+0\n");
-        eventually(&format!("a step of {seconds} s leaves no problem"), SOON, || {
-            [wrong, witness].into_iter().all(|n| self.symptoms(n).is_some_and(|it| it.is_empty()))
-        });
+        for n in [wrong, witness] {
+            self.await_symptoms(n, "the correction leaves no problem", <[Value]>::is_empty);
+        }
         history.more_writes(3);
         self.await_next_run();
+    }
+
+    #[track_caller]
+    fn await_symptoms(&self, n: usize, what: &str, is_expected: impl Fn(&[Value]) -> bool) {
+        let mut symptoms = None;
+        let has_happened = comes_about(SOON, || {
+            symptoms = self.symptoms(n);
+            symptoms.as_deref().is_some_and(&is_expected)
+        });
+        assert!(has_happened, "{what}: {symptoms:#?}\n{}", self.node(n).output());
     }
 
     /// The problems among [`SYMPTOMS`] that node `n` reports.

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use serde_json::Value;
 
+use self::clock_steps::Role;
 use self::history::{History, Seen, service};
 use support::commands::run_with;
 use support::control_api::ControlApi;
@@ -55,19 +56,21 @@ enum Fault {
     CutOff,
     Mute,
     Clock,
-    ClockSteps,
+    ClockSteps(Role),
     DiskFull,
     Members,
     LightWorkers,
 }
 
-const FAULTS: [Fault; 9] = [
+const FAULTS: [Fault; 11] = [
     Fault::KillLeader,
     Fault::Pause,
     Fault::CutOff,
     Fault::Mute,
     Fault::Clock,
-    Fault::ClockSteps,
+    Fault::ClockSteps(Role::Leader),
+    Fault::ClockSteps(Role::Scheduler),
+    Fault::ClockSteps(Role::Follower),
     Fault::DiskFull,
     Fault::Members,
     Fault::LightWorkers,
@@ -252,7 +255,7 @@ impl Cluster {
                 self.set_clocks(history);
                 self.set_clock_of_scheduler();
             }
-            Fault::ClockSteps => self.step_clocks(history),
+            Fault::ClockSteps(role) => self.step_clocks(role, history),
             Fault::DiskFull => self.fill_disk(history),
             Fault::Members => self.change_members(history),
             Fault::LightWorkers => self.lose_light_workers(history),
@@ -404,10 +407,16 @@ fn play(faults: impl IntoIterator<Item = Fault>) {
     });
 }
 
+/// `CORELANE_CASE=ClockSteps` injects only the faults with that text in their name.
 #[test]
 #[ignore = "all: slow, needs root"]
 fn each_fault_once() {
-    play(FAULTS);
+    let text = std::env::var("CORELANE_CASE").unwrap_or_default();
+    let mut faults = FAULTS.to_vec();
+    faults.retain(|fault| format!("{fault:?}").contains(&text));
+
+    assert!(!faults.is_empty(), "no fault has {text} in its name");
+    play(faults);
 }
 
 /// Injects random faults for `CORELANE_MINUTES` (default 10). `CORELANE_SEED` selects their order.

@@ -80,3 +80,19 @@ fn all_procedures_lose_nothing() {
     }
     assert!(count > 0, "no case has {text} in its name");
 }
+
+#[test]
+#[ignore = "all: slow, needs root"]
+fn the_survivors_of_a_sharded_cache_lose_nothing() {
+    let mut rng = Rng::new(seed());
+    Machines::new(1)
+        .on(0, || steps::back_up_the_survivors_of_two_sets(World::generate_sharded(), &mut rng));
+}
+
+#[test]
+#[ignore = "all: slow, needs root"]
+fn replacing_compromised_keys_loses_nothing() {
+    let procedure =
+        ("running: compromised keys", Procedure::Running(steps::replace_compromised_keys));
+    run(Survivor::ReplicaInSync, &[procedure], &mut Rng::new(seed()));
+}

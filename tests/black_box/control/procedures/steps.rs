@@ -2,8 +2,9 @@
 
 use std::fs;
 
+use base::rng::Rng;
 use serde_json::Value;
-use support::commands::{apply_soon, run_with};
+use support::commands::{apply_soon, must_soon, run_with};
 use support::eventually;
 
 use super::ledger::{self, Ledger, ROUNDS};
@@ -224,29 +225,80 @@ pub(super) fn start_a_new_cluster(mut world: World) {
 
 pub(super) fn back_up_the_survivors(mut world: World) {
     let Choice { newest_tasks: first, newest_keys, ledger } = compare_survivors(&world);
+    combine_survivors(&mut world, first, &[newest_keys]);
+    ledger.expect_on(world.node(NEW));
+}
+
+/// One node of each replica set survives.
+pub(super) fn back_up_the_survivors_of_two_sets(mut world: World, rng: &mut Rng) {
+    world.kill_all();
+    world.section(BACKUP, "Recovery").says("corelane inspect DIR");
+    let reports: Vec<_> = (1..=4).map(|number| (number, inspect(&world.path(number)))).collect();
+
+    let survivors = [1, 2].map(|set| {
+        let copies: Vec<_> = reports.iter().filter(|it| it.1["cache"]["set"] == set).collect();
+        let (number, report) = copies[rng.below(copies.len())];
+        assert!(report["keys"].as_u64() > Some(0), "{report:#}");
+        *number
+    });
+
+    combine_survivors(&mut world, survivors[rng.below(2)], &survivors);
+    Ledger::up_to(ROUNDS).expect_on(world.node(NEW));
+}
+
+/// Gives a new node the tasks and documents of `first`, and the keys of the `chosen` survivors.
+fn combine_survivors(world: &mut World, first: u64, chosen: &[u64]) {
     let page = world.section(BACKUP, "The majority is lost");
 
-    let path = dir(&world, first);
+    let path = dir(world, first);
     page.run_stopped(path.as_ref(), LEAVE_AND_KEEP, &[("DIR", &path)]);
     page.run_on(world.start(first), "corelane cluster backup --all newest", &[]);
     world.kill(first);
 
     let server = format!("--server {}", world.start(NEW).admin);
     page.run_with("corelane cluster restore --all --tasks newest", &[], &server);
-
-    if first != newest_keys {
+    if !chosen.contains(&first) {
         page.says("FLUSHALL");
         world.call(NEW, "FLUSHALL");
+    }
 
-        let path = dir(&world, newest_keys);
+    for &number in chosen.iter().filter(|number| **number != first) {
+        let path = dir(world, number);
         page.run_stopped(path.as_ref(), LEAVE, &[("DIR", &path)]);
-        let from = format!("--from {}", world.start(newest_keys).resp);
+        let from = format!("--from {}", world.start(number).resp);
         page.run_with("corelane export set-2.rdb", &[], &from);
 
         let to = world.node(NEW).resp.to_string();
         page.run_with("corelane import --skip set-2.rdb --to NEW:6379", &[("NEW:6379", &to)], "");
     }
-    ledger.expect_on(world.node(NEW));
+}
+
+pub(super) fn replace_compromised_keys(mut world: World) {
+    let survivor = world.survivor;
+    let rotations = [
+        ("Replace the CA", "corelane cluster rotate"),
+        ("Replace the token key", "corelane cluster rotate --token-key"),
+    ];
+
+    for (finished, (heading, command)) in rotations.into_iter().enumerate() {
+        let line = must_soon(world.node(survivor).admin, &["cluster", "token"]);
+        let stolen = line.trim_end().strip_prefix("corelane serve --join ").expect("a token");
+        world.section(RECOVERY, heading).run_on(world.node(survivor), command, &[]);
+        eventually("the rotation ends", 2 * TIMEOUT, || {
+            let output: String = (1..=4).map(|number| world.node(number).output()).collect();
+            output.matches("the cluster's old authority is no longer trusted").count() > finished
+        });
+
+        eventually("the old token is refused", TIMEOUT, || {
+            let error = world.try_join(NEW, stolen).expect_err("the old token admits no node");
+            error.contains("from before its CA was replaced")
+        });
+        Ledger::up_to(ROUNDS).expect_on(world.node(survivor));
+    }
+
+    world.join(NEW + 1, survivor);
+    world.kill(survivor);
+    Ledger::up_to(ROUNDS).expect_on(world.start(survivor));
 }
 
 /// Lets all nodes return, and backs the cluster up through the survivor.

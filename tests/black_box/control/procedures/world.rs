@@ -63,14 +63,7 @@ pub(super) struct World {
 
 impl World {
     pub(super) fn generate(kind: Survivor, rng: &mut Rng) -> Self {
-        let mut world = Self {
-            running: BTreeMap::new(),
-            kind,
-            survivor: 1,
-            companion: None,
-            dir: Folder::new(),
-        };
-        apply_soon(world.start(1).admin, JOB);
+        let mut world = Self::start_first(kind);
 
         let mut writer = 1;
         if kind == Survivor::SingleWithWorkers {
@@ -96,8 +89,48 @@ impl World {
         world
     }
 
-    /// Forms a replicated cache on four nodes, chooses the survivor, and returns the first primary.
-    fn replicate(&mut self) -> u64 {
+    /// Generates two replica sets of two nodes each, which all have the ledger on their disks.
+    pub(super) fn generate_sharded() -> Self {
+        let mut world = Self::start_first(Survivor::Primary);
+        world.join_three();
+        apply_soon(
+            world.node(1).admin,
+            &KEYSPACE.replace("replicas: 2", "primaries: 2, replicas: 1"),
+        );
+        eventually("both sets have their slots", TIMEOUT, || {
+            let printed = run_with(world.node(1).admin, &["status"], "");
+            world.count_copies(1) == 4 && printed.good && !printed.out.contains("rebalancing")
+        });
+
+        for round in 0..ROUNDS {
+            let set = format!("SET {} {round}", ledger::key(round));
+            let mut primary = None;
+            eventually(&set, TIMEOUT, || {
+                primary = (1..=4).find(|it| try_call(world.node(*it).resp, &set).is_some());
+                primary.is_some()
+            });
+            ledger::write_round(world.node(primary.expect("one")), round);
+
+            let copies = |dir, text: String| {
+                (1..=4).filter(|it| find(&world.path(*it).join(dir), &text).is_some()).count()
+            };
+            eventually("the round is stored", TIMEOUT, || {
+                copies("journal", ledger::key(round)) >= 2
+                    && copies("raft/jobs", ledger::task(round)) == 4
+                    && copies("raft/config", ledger::secret(round)) == 4
+            });
+        }
+        world
+    }
+
+    fn start_first(kind: Survivor) -> Self {
+        let running = BTreeMap::new();
+        let mut world = Self { running, kind, survivor: 1, companion: None, dir: Folder::new() };
+        apply_soon(world.start(1).admin, JOB);
+        world
+    }
+
+    fn join_three(&mut self) {
         for number in 2..=4 {
             self.join(number, 1);
             if number >= 3 {
@@ -105,6 +138,11 @@ impl World {
             }
         }
         wait_for_job_voters(self.node(1));
+    }
+
+    /// Forms a replicated cache on four nodes, chooses the survivor, and returns the first primary.
+    fn replicate(&mut self) -> u64 {
+        self.join_three();
 
         // The only node with a key becomes the primary. Node 4 has no vote.
         let has_no_vote = matches!(self.kind, Survivor::Spare | Survivor::MemberWithoutVote);
@@ -139,11 +177,13 @@ impl World {
     }
 
     pub(super) fn wait_for_copies(&self, via: u64) {
-        eventually("three copies are in sync", TIMEOUT, || {
-            let status = status(self.node(via));
-            let nodes = status["nodes"].as_array().expect("nodes").iter();
-            nodes.filter(|node| node["cache"]["inSync"] == true).count() == 3
-        });
+        eventually("three copies are in sync", TIMEOUT, || self.count_copies(via) == 3);
+    }
+
+    fn count_copies(&self, via: u64) -> usize {
+        let status = status(self.node(via));
+        let nodes = status["nodes"].as_array().expect("nodes").iter();
+        nodes.filter(|node| node["cache"]["inSync"] == true).count()
     }
 
     /// Waits until the running survivors have a round on their disks. Each round so has its own frames.
@@ -232,10 +272,15 @@ impl World {
                 return false;
             };
 
-            let started = Node::try_start(self.options(number).arg("--join").arg(token));
-            let started = started.inspect_err(|reason| println!("{reason}"));
-            started.map(|node| self.running.insert(number, node)).is_ok()
+            self.try_join(number, token).inspect_err(|reason| println!("{reason}")).is_ok()
         });
+    }
+
+    /// Lets a node join with `token`. The error is its output.
+    pub(super) fn try_join(&mut self, number: u64, token: &str) -> Result<(), String> {
+        let node = Node::try_start(self.options(number).arg("--join").arg(token))?;
+        self.running.insert(number, node);
+        Ok(())
     }
 
     #[track_caller]
