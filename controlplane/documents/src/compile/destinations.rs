@@ -17,7 +17,7 @@ pub(super) enum Destination<'c> {
 }
 
 /// The rules of each host, by their names and by their paths.
-pub(super) struct Destinations<'c> {
+pub(super) struct DestinationIndex<'c> {
     config: &'c CompiledConfig,
     filters: &'c BTreeMap<RuleId, Filters>,
     hosts: HashMap<String, HostRules<'c>>,
@@ -30,7 +30,7 @@ struct HostRules<'c> {
     prefixes: HashMap<&'c str, Vec<RuleId>>,
 }
 
-impl<'c> Destinations<'c> {
+impl<'c> DestinationIndex<'c> {
     pub(super) fn new(config: &'c CompiledConfig, filters: &'c BTreeMap<RuleId, Filters>) -> Self {
         let mut hosts: HashMap<String, HostRules<'c>> = HashMap::new();
 
@@ -62,6 +62,11 @@ impl<'c> Destinations<'c> {
         let mut sets = rules.map(|rule| self.reached(&row.host, rule));
 
         sets.find(|set| !set.is_empty()).unwrap_or_default()
+    }
+
+    /// Whether a backend may get the requests of a rule.
+    pub(super) fn reaches_backend(&self, host: &str, rule: RuleId) -> bool {
+        self.reached(host, rule).iter().any(|it| matches!(it, Destination::Backend(_)))
     }
 
     fn reached(&self, host: &str, first: RuleId) -> BTreeSet<Destination<'c>> {
@@ -101,7 +106,11 @@ impl<'c> Destinations<'c> {
     }
 
     /// The rules whose prefixes contain `path`, from the longest prefix on.
-    fn rules_above<'a>(&'a self, host: &str, path: &'a str) -> impl Iterator<Item = RuleId> + 'a {
+    pub(super) fn rules_above<'a>(
+        &'a self,
+        host: &str,
+        path: &'a str,
+    ) -> impl Iterator<Item = RuleId> + 'a {
         let rules = self.hosts.get(host);
         prefixes_of(path).filter_map(move |prefix| rules?.prefixes.get(prefix)).flatten().copied()
     }

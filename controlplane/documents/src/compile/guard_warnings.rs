@@ -6,12 +6,13 @@ use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 
 use routing::config::access::is_below;
+use routing::config::extension_filters::PathDecoding;
 use routing::config::filters::{Filter, Filters, PathChange, Rewrite};
-use routing::config::reroute_filters::{Otherwise, RerouteTarget, Visibility};
+use routing::config::reroute_filters::{Otherwise, Reroute, RerouteTarget, TryFiles, Visibility};
 use routing::config::template::{Part, Template, Variable};
 use routing::config::{CompiledConfig, RouteRow, RuleId};
 
-use super::destinations::{Destination, Destinations, prefixes_of};
+use super::destinations::{Destination, DestinationIndex, prefixes_of};
 use crate::resources::model::Id;
 use crate::resources::{Diagnostic, DocumentIndex};
 
@@ -40,7 +41,7 @@ enum Built<'c> {
 
 /// What a rule means for the requests that are rewritten to its paths.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Obstacle {
+enum RuleEffect {
     /// It refuses all requests.
     Closed,
     /// It refuses requests by their path.
@@ -55,38 +56,55 @@ enum Obstacle {
     Limits,
 }
 
-/// The obstacles of one host and one destination, by their paths without a last slash.
-type Obstacles<'c> = BTreeMap<&'c str, Vec<(Obstacle, RuleId)>>;
+/// An effect that a rule has at a path.
+#[derive(Clone, Copy)]
+struct PlacedEffect<'c> {
+    effect: RuleEffect,
+    rule: RuleId,
+    /// Without a last slash.
+    path: &'c str,
+}
+
+/// The effects of one host and one destination, by their paths without a last slash.
+type RuleEffects<'c> = BTreeMap<&'c str, Vec<(RuleEffect, RuleId)>>;
 
 struct Site<'c> {
     config: &'c CompiledConfig,
     filters: &'c BTreeMap<RuleId, Filters>,
-    destinations: &'c Destinations<'c>,
-    obstacles: HashMap<(&'c str, Destination<'c>), Obstacles<'c>>,
+    destinations: &'c DestinationIndex<'c>,
+    /// By host and destination. Those of a rule that protects all destinations have none.
+    effects: HashMap<(&'c str, Option<Destination<'c>>), RuleEffects<'c>>,
 }
 
 /// Whether a filter is one that these warnings are about. Without any, there are none.
 pub(super) fn may_concern(filter: &Filter) -> bool {
-    refuses(filter) || !builders_of(filter).is_empty()
+    refuses(filter)
+        || matches!(filter, Filter::StaticFiles(_) | Filter::TryFiles(_))
+        || !builders_of(filter).is_empty()
 }
 
 pub(super) fn guard_warnings<'c>(
     config: &'c CompiledConfig,
     filters: &'c BTreeMap<RuleId, Filters>,
-    destinations: &'c Destinations<'c>,
+    destinations: &'c DestinationIndex<'c>,
 ) -> Vec<GuardWarning> {
     let rows: Vec<_> = config.route_rows().collect();
-    let mut site = Site { config, filters, destinations, obstacles: HashMap::new() };
-    rows.iter().for_each(|row| site.add_obstacles(row));
+    let mut site = Site { config, filters, destinations, effects: HashMap::new() };
+    rows.iter().for_each(|row| site.add_effects(row));
 
     // A rule has a row for each host and match, but gets each warning once.
     let mut warnings = BTreeMap::new();
+    let mut of_readings = BTreeMap::new();
     let mut open_patterns: HashMap<&str, &RouteRow<'_>> = HashMap::new();
     for row in &rows {
         for builder in site.filters_of(row.rule).flat_map(builders_of) {
-            for (obstacle, warning) in site.warnings_of(row, &builder) {
-                warnings.entry((row.rule, Some(obstacle as u8))).or_insert(warning);
+            for (effect, warning) in site.warnings_of(row, &builder) {
+                warnings.entry((row.rule, Some(effect as u8))).or_insert(warning);
             }
+        }
+
+        if let Some(warning) = site.reading_warning(row) {
+            of_readings.entry(row.rule).or_insert(warning);
         }
 
         // The rows are in order of precedence, so each expression precedes the prefixes that it beats.
@@ -98,7 +116,7 @@ pub(super) fn guard_warnings<'c>(
             warnings.entry((row.rule, None)).or_insert(warning);
         }
     }
-    warnings.into_values().collect()
+    warnings.into_values().chain(of_readings.into_values()).collect()
 }
 
 impl<'c> Site<'c> {
@@ -106,7 +124,7 @@ impl<'c> Site<'c> {
         self.filters.get(&rule).into_iter().flat_map(Filters::all)
     }
 
-    fn add_obstacles(&mut self, row: &'c RouteRow<'c>) {
+    fn add_effects(&mut self, row: &'c RouteRow<'c>) {
         let path = match row.path_type {
             "RegularExpression" => fixed_start(row.path),
             _ => row.path,
@@ -116,19 +134,26 @@ impl<'c> Site<'c> {
             return;
         }
 
-        let obstacles = self.obstacles_of(row);
-        if obstacles.is_empty() {
+        let mut effects = self.effects_of(row);
+        if effects.is_empty() {
             return;
         }
 
-        for destination in self.destinations.protected_by(row) {
-            let paths = self.obstacles.entry((&row.host, destination)).or_default();
-            let entries = obstacles.iter().map(|obstacle| (*obstacle, row.rule));
+        let mut protected: Vec<_> =
+            self.destinations.protected_by(row).into_iter().map(Some).collect();
+        if protected.is_empty() {
+            protected.push(None);
+            effects.retain(|effect| *effect == RuleEffect::Closed);
+        }
+
+        for destination in protected {
+            let paths = self.effects.entry((&row.host, destination)).or_default();
+            let entries = effects.iter().map(|effect| (*effect, row.rule));
             paths.entry(path.trim_end_matches('/')).or_default().extend(entries);
         }
     }
 
-    fn obstacles_of(&self, row: &RouteRow<'_>) -> Vec<Obstacle> {
+    fn effects_of(&self, row: &RouteRow<'_>) -> Vec<RuleEffect> {
         let filters = || self.filters_of(row.rule);
         if filters().any(|it| matches!(it, Filter::RequestOptions(it) if it.is_client_path_only)) {
             return Vec::new();
@@ -139,15 +164,15 @@ impl<'c> Site<'c> {
         };
         let is_closed = self.is_closed(row);
         [
-            (Obstacle::Closed, is_closed),
-            (Obstacle::Conditional, filters().any(|it| self.refuses_by_path(&row.host, it))),
-            (Obstacle::Script, !is_closed && filters().any(reads_path)),
-            (Obstacle::CachingScript, !is_closed && self.hands_on_with_cache(row)),
-            (Obstacle::Replacement, filters().any(is_replacement)),
-            (Obstacle::Limits, self.config.rule(row.rule).limits().len() > 0),
+            (RuleEffect::Closed, is_closed),
+            (RuleEffect::Conditional, filters().any(|it| self.refuses_by_path(&row.host, it))),
+            (RuleEffect::Script, !is_closed && filters().any(reads_path)),
+            (RuleEffect::CachingScript, !is_closed && self.hands_on_with_cache(row)),
+            (RuleEffect::Replacement, filters().any(is_replacement)),
+            (RuleEffect::Limits, self.config.rule(row.rule).limits().len() > 0),
         ]
         .into_iter()
-        .filter_map(|(obstacle, applies)| applies.then_some(obstacle))
+        .filter_map(|(effect, applies)| applies.then_some(effect))
         .collect()
     }
 
@@ -199,22 +224,28 @@ impl<'c> Site<'c> {
         pattern.is_some() || variables.any(|it| matches!(it, Variable::Path | Variable::RequestUri))
     }
 
-    /// The obstacles among the paths that a filter of `row` can build, each with its warning.
+    /// The effects among the paths that a filter of `row` can build, each with its warning.
     fn warnings_of(
         &self,
         row: &RouteRow<'c>,
         builder: &Builder<'c>,
-    ) -> Vec<(Obstacle, GuardWarning)> {
-        let mut found: Vec<(Obstacle, GuardWarning)> = Vec::new();
+    ) -> Vec<(RuleEffect, GuardWarning)> {
+        let mut found: Vec<(RuleEffect, GuardWarning)> = Vec::new();
 
-        for destination in self.destinations.reached_from(row) {
-            let Some(obstacles) = self.obstacles.get(&(&*row.host, destination)) else { continue };
+        // A request that gets another host leaves the site.
+        let sets_host =
+            |it: &Filter| matches!(it, Filter::Rewrite(Rewrite { hostname: Some(_), .. }));
+        let any = (!self.filters_of(row.rule).any(sets_host)).then_some(None);
 
-            for (path, entries) in builder.result.neighbours(row, obstacles) {
-                for &(obstacle, rule) in entries {
-                    let is_new = found.iter().all(|(known, _)| *known != obstacle);
-                    if is_new && self.is_in_the_way(row, builder, path, obstacle, rule) {
-                        found.push((obstacle, self.warning(row, builder, path, obstacle, rule)));
+        for destination in self.destinations.reached_from(row).into_iter().map(Some).chain(any) {
+            let Some(effects) = self.effects.get(&(&*row.host, destination)) else { continue };
+
+            for (path, entries) in builder.result.neighbours(row, effects) {
+                for &(effect, rule) in entries {
+                    let is_new = found.iter().all(|(known, _)| *known != effect);
+                    let placed = PlacedEffect { effect, rule, path };
+                    if is_new && self.is_in_the_way(row, builder, placed) {
+                        found.push((effect, self.warning(row, builder, placed)));
                     }
                 }
             }
@@ -222,15 +253,14 @@ impl<'c> Site<'c> {
         found
     }
 
-    /// Whether the obstacle that `rule` has at `path` matters for the paths of a builder.
+    /// Whether an effect matters for the paths of a builder.
     fn is_in_the_way(
         &self,
         row: &RouteRow<'_>,
         builder: &Builder<'_>,
-        path: &str,
-        obstacle: Obstacle,
-        rule: RuleId,
+        placed: PlacedEffect<'_>,
     ) -> bool {
+        let PlacedEffect { effect, rule, path } = placed;
         let is_under = |own: &str| is_below(own.as_bytes(), path.as_bytes());
         // A guard that also refuses the client's path or the fixed text has no effect.
         let is_entered = !is_under(row.path)
@@ -240,13 +270,13 @@ impl<'c> Site<'c> {
             };
         let is_moved = matches!(builder.result, Built::Below(_));
 
-        match obstacle {
-            Obstacle::Closed | Obstacle::Replacement => is_entered,
-            Obstacle::Conditional => is_moved || builder.filter != "TryFiles",
-            Obstacle::Script if rule == row.rule => builder.filter != "Lua filter",
-            Obstacle::Script => is_moved,
-            Obstacle::CachingScript => is_moved && rule != row.rule,
-            Obstacle::Limits => {
+        match effect {
+            RuleEffect::Closed | RuleEffect::Replacement => is_entered,
+            RuleEffect::Conditional => is_moved || builder.filter != "TryFiles",
+            RuleEffect::Script if rule == row.rule => builder.filter != "Lua filter",
+            RuleEffect::Script => is_moved,
+            RuleEffect::CachingScript => is_moved && rule != row.rule,
+            RuleEffect::Limits => {
                 let own = || self.config.rule(row.rule).limits();
                 is_entered && self.config.rule(rule).limits().any(|it| own().all(|own| own != it))
             }
@@ -257,59 +287,112 @@ impl<'c> Site<'c> {
         &self,
         row: &RouteRow<'_>,
         builder: &Builder<'_>,
-        path: &str,
-        obstacle: Obstacle,
-        rule: RuleId,
+        placed: PlacedEffect<'_>,
     ) -> GuardWarning {
         const EXEMPTION: &str = "unless that rule has requestOptions.clientPathOnly: true";
 
+        let PlacedEffect { effect, rule, path } = placed;
         let other = self.name(rule);
-        let effect = match obstacle {
-            Obstacle::Closed => {
+        let outcome = match effect {
+            RuleEffect::Closed => {
                 format!("which {other} refuses, so such requests get 403 {EXEMPTION}")
             }
-            Obstacle::Conditional => format!(
+            RuleEffect::Conditional => format!(
                 "where {other} refuses some paths, so requests that are rewritten to them get 403 \
                  {EXEMPTION}"
             ),
-            Obstacle::Script => format!(
+            RuleEffect::Script => format!(
                 "where a script of {other} reads the path, so requests get 403 if it refuses the new \
                  one, {EXEMPTION}; only a rule or an AccessPolicy reliably closes a path, and the \
                  headers of a script are not chosen again"
             ),
-            Obstacle::CachingScript => format!(
+            RuleEffect::CachingScript => format!(
                 "where {other} leads to a script, so requests get 403 if that needs the cache to \
                  decide about the new path, {EXEMPTION}"
             ),
-            Obstacle::Replacement => format!(
+            RuleEffect::Replacement => format!(
                 "which {other} replaces by another path; that does not close it, so use a \
                  DirectResponse or an AccessPolicy if the backend must not get it"
             ),
-            Obstacle::Limits => {
+            RuleEffect::Limits => {
                 format!("but the rate limits of {other} do not count such requests")
             }
         };
 
         let path = if path.is_empty() { "/" } else { path };
-        let text =
-            format!("the {} in {} can build {path}, {effect}", builder.filter, self.name(row.rule));
-        GuardWarning {
-            routes: [row.rule, rule].map(|it| self.config.rule(it).route().into()),
-            text,
+        let text = format!(
+            "the {} in {} can build {path}, {outcome}",
+            builder.filter,
+            self.name(row.rule)
+        );
+        self.about([row.rule, rule], text)
+    }
+
+    /// The warning for a rule that changes the course of ordinary spellings, because of their readings.
+    fn reading_warning(&self, row: &RouteRow<'_>) -> Option<GuardWarning> {
+        let filters = || self.filters_of(row.rule);
+        let decodes = |filter: &Filter| matches!(filter, Filter::RequestOptions(it) if it.path_decoding != PathDecoding::Never);
+        if self.filters.get(&row.rule)?.visibility() != Visibility::Public || filters().any(decodes)
+        {
+            return None;
         }
+
+        let name = self.name(row.rule);
+        // A pattern that names a directory below the rule's refuses only the spellings of that.
+        let is_general = |filter: &&Filter| match filter {
+            Filter::Reroute(Reroute { pattern, .. })
+            | Filter::TryFiles(TryFiles { pattern, .. }) => {
+                pattern.as_deref().map_or("", fixed_start).trim_end_matches('/').len()
+                    <= row.path.len()
+            }
+            _ => false,
+        };
+        if filters().filter(is_general).any(|it| self.refuses_by_path(&row.host, it))
+            && self.destinations.reaches_backend(&row.host, row.rule)
+        {
+            let text = format!(
+                "{name} refuses some paths, and so also the requests that a backend may read as one of \
+                 them, such as /a%2Fb or /a/b;c for /a/b"
+            );
+            return Some(self.about([row.rule; 2], text));
+        }
+
+        let serves_files = filters().any(|it| matches!(it, Filter::StaticFiles(_)));
+        if !serves_files || self.config.rule(row.rule).backends().len() > 0 {
+            return None;
+        }
+
+        let mut above = self.destinations.rules_above(&row.host, fixed_start(row.path));
+        let next = above.find(|rule| *rule != row.rule)?;
+        let has_policies = |rule| {
+            self.filters.get(&rule).is_some_and(|it| !it.access.is_empty() || !it.auth.is_empty())
+        };
+
+        let outcome = if self.destinations.reaches_backend(&row.host, row.rule) {
+            (has_policies(next) && !has_policies(row.rule)).then_some(
+                "/a%2Fb, and hands them on as /a/b, since they have missed the policies of",
+            )
+        } else {
+            (row.path_type == "RegularExpression" && !row.path.ends_with(".*"))
+                .then_some("/a.png;jsessionid=1, which then do not reach the backend of")
+        };
+        let outcome = outcome.filter(|_| self.destinations.reaches_backend(&row.host, next))?;
+
+        let text = format!(
+            "{name} also takes spellings of its paths such as {outcome} {}",
+            self.name(next)
+        );
+        Some(self.about([row.rule, next], text))
     }
 
     /// Whether a match is an expression for any directory, whose requests reach a backend.
     fn is_open_pattern(&self, row: &RouteRow<'_>) -> bool {
-        let is_backend =
-            |destination: &Destination<'_>| matches!(destination, Destination::Backend(_));
-
         row.path_type == "RegularExpression"
             && fixed_start(row.path).len() <= 1
             && row.path.contains(".*")
             && self.filters.get(&row.rule).is_none_or(|it| it.visibility() == Visibility::Public)
             && !self.is_closed(row)
-            && self.destinations.reached_from(row).iter().any(is_backend)
+            && self.destinations.reaches_backend(&row.host, row.rule)
     }
 
     /// The warning for a closed prefix, below which `pattern` takes precedence.
@@ -331,8 +414,11 @@ impl<'c> Site<'c> {
             self.name(pattern.rule),
             path = row.path.trim_end_matches('/'),
         );
-        let routes = [row.rule, pattern.rule].map(|it| self.config.rule(it).route().into());
-        Some(GuardWarning { routes, text })
+        Some(self.about([row.rule, pattern.rule], text))
+    }
+
+    fn about(&self, rules: [RuleId; 2], text: String) -> GuardWarning {
+        GuardWarning { routes: rules.map(|rule| self.config.rule(rule).route().into()), text }
     }
 
     fn name(&self, rule: RuleId) -> String {
@@ -355,12 +441,12 @@ impl<'c> Built<'c> {
         }
     }
 
-    /// The obstacles above and below the paths that a filter of `row` builds.
+    /// The effects above and below the paths that a filter of `row` builds.
     fn neighbours<'o>(
         self,
         row: &RouteRow<'c>,
-        obstacles: &'o Obstacles<'c>,
-    ) -> impl Iterator<Item = (&'c str, &'o Vec<(Obstacle, RuleId)>)> {
+        effects: &'o RuleEffects<'c>,
+    ) -> impl Iterator<Item = (&'c str, &'o Vec<(RuleEffect, RuleId)>)> {
         let prefix = match self {
             Self::Below(prefix) => prefix,
             Self::Ending(_) if row.path_type == "PathPrefix" => row.path,
@@ -368,8 +454,8 @@ impl<'c> Built<'c> {
         };
         let prefix = prefix.trim_end_matches('/');
 
-        let above = prefixes_of(prefix).find_map(|path| obstacles.get_key_value(path));
-        let below = obstacles.range(prefix..).take_while(move |(path, _)| path.starts_with(prefix));
+        let above = prefixes_of(prefix).find_map(|path| effects.get_key_value(path));
+        let below = effects.range(prefix..).take_while(move |(path, _)| path.starts_with(prefix));
         let below = below.filter(move |(path, _)| path[prefix.len()..].starts_with('/'));
         above.into_iter().chain(below).map(|(path, entries)| (*path, entries))
     }

@@ -9,7 +9,7 @@ use routing::config::filters::{Filter, Filters, PathChange, Rewrite};
 use routing::config::template::Part;
 use routing::config::{CompiledConfig, RouteRow, RuleId};
 
-use super::destinations::{Destination, Destinations};
+use super::destinations::{Destination, DestinationIndex};
 use super::guard_warnings::{GuardWarning, guard_warnings};
 use super::script_index::ScriptIndex;
 use crate::resources::model::Id;
@@ -77,7 +77,7 @@ pub(super) fn path_warnings(config: &CompiledConfig) -> PathWarnings {
     let rules = (0..config.rules()).map(RuleId);
     let filters: BTreeMap<RuleId, Filters> =
         rules.filter_map(|rule| Some((rule, config.rule(rule).filters()?))).collect();
-    let destinations = Destinations::new(config, &filters);
+    let destinations = DestinationIndex::new(config, &filters);
 
     PathWarnings {
         bypasses: bypasses(config, &filters, &destinations),
@@ -88,7 +88,7 @@ pub(super) fn path_warnings(config: &CompiledConfig) -> PathWarnings {
 fn bypasses<'c>(
     config: &'c CompiledConfig,
     filters: &'c BTreeMap<RuleId, Filters>,
-    destinations: &Destinations<'c>,
+    destinations: &DestinationIndex<'c>,
 ) -> Vec<Bypass> {
     let rewrites = filters.iter().flat_map(|(rule, filters)| {
         filters.all().filter_map(|filter| PathRewrite::of(*rule, filter))

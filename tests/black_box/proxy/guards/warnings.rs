@@ -24,6 +24,17 @@ fn validate_names_refused_rewrites_and_open_guards() {
     let cases = [
         (vec![strip("$APP"), closed(), all()], Some("can build /admin, which rule")),
         (vec![strip("$OTHER"), closed(), all()], None),
+        (vec![strip("$OTHER"), closed()], Some("can build /admin, which rule")),
+        (vec![rule(r"~.*\.png", &[FILES], ""), all()], Some("/a.png;jsessionid=1")),
+        (vec![rule("/static", &[FILES], ""), all()], None),
+        (
+            vec![
+                rule("/", &[&to_closed.replace("admin", "[^/]+/")], "$APP"),
+                named_rule("closed", &[FORBIDDEN], ""),
+            ],
+            Some("such as /a%2Fb"),
+        ),
+        (vec![rule("/", &[to_closed], "$APP"), named_rule("closed", &[FORBIDDEN], "")], None),
         (vec![strip("$APP"), rule("/admin", &[exempt, FORBIDDEN], ""), all()], None),
         (vec![strip("$APP"), rule("/", &[NOT_FOUND], "")], None),
         (vec![rule(r"~.*\.html", &[NOT_FOUND], ""), rule("/", &[CLEAN_URLS, FILES], "")], None),
