@@ -208,6 +208,34 @@ fn access_policies_match_consumers_and_claims() {
 
 #[test]
 #[ignore = "ci: needs Python"]
+fn the_access_log_has_the_claims_that_any_filter_reads() {
+    let issuer = Issuer::start(&json!({
+        "ann": {"sub": "ann", "org": "a", "team": "b", "plan": "c", "zone": "d", "unused": "e"},
+    }));
+    let dir = Folder::new();
+    let backend = Mock::echo();
+
+    let filters = [
+        "{type: RegexRewrite, regexRewrite: {pattern: '^/', replacement: '/${claim:org}/'}}",
+        "{type: HeaderRules, headerRules: {request: [{name: X-Team, cases: [{value: '${claim:team}'}]}]}}",
+        "{type: HeaderTemplate, headerTemplate: {addResponse: [{name: X-Plan, value: '${claim:plan}'}]}}",
+        "{type: Reroute, reroute: {pattern: '^/moved', path: '/${claim:zone}'}}",
+    ];
+    let rule = format!(
+        "{{backendRefs: [{{url: '{}'}}], filters: [{}]}}",
+        backend.url(),
+        filters.join(", ")
+    );
+    let node =
+        start(&dir, Options::default(), &(routes(&rule) + &policy("AuthPolicy", &issuer.method())));
+
+    assert_eq!(send(node.http[0], "GET /", &[&issuer.bearer("ann")]).status, 200);
+    let line: Value = serde_json::from_str(&await_log(&dir, "}\n")).expect("JSON");
+    assert_eq!(line["claims"], json!({"org": "a", "team": "b", "plan": "c", "zone": "d"}));
+}
+
+#[test]
+#[ignore = "ci: needs Python"]
 fn a_protected_rule_has_no_way_around_but_preflights() {
     let (dir, backend, issuer) = (Folder::new(), Mock::echo(), Issuer::start(&json!({})));
     let to = format!("backendRefs: [{{url: '{}'}}]", backend.url());
