@@ -124,11 +124,13 @@ pub struct ActiveConfig {
     pub(super) rule_plans: Vec<RulePlan>,
     /// Whether any rule has an AccessPolicy or an AuthPolicy, or is internal.
     pub(super) has_access_policies: bool,
-    /// Whether any rule may refuse requests itself, because it has request filters or no backend.
+    /// Whether any rule may refuse requests itself, because of its filters or for lack of a backend.
     pub(super) has_guards: bool,
     /// Whether any rule has a request script, or a missing filter that may be one.
     pub(super) has_request_scripts: bool,
     pub(super) escaped_paths: EscapedPaths,
+    /// The exact paths of the rules that may refuse requests, or have policies.
+    pub(super) guarded_exact_paths: std::collections::HashSet<Box<[u8]>>,
     /// Whether any rule has `decodePath`.
     pub(super) has_path_decoding: bool,
     /// Whether the node has `--preserve-path`.

@@ -12,6 +12,7 @@ use super::body_stream::{BodyStream, Source, forbids_spooling};
 use super::buffering::BufferedBody;
 use super::buffers::Buffers;
 use super::cache::ShardCache;
+use super::error::ProxyError;
 use super::exchange::{Exchange, ExchangeId, FOREVER, Wait, Wakeup};
 use super::files::{Completion, Files};
 use super::filter::{
@@ -23,7 +24,7 @@ use super::phases::{Resume, Stop};
 use super::policy::access::AccessCheck;
 use super::policy::dry_run::{Delivery, FilterId};
 use super::policy::limit_keys::balancing_key;
-use super::reroute::{ACCEL_REDIRECT, FinalResponse};
+use super::reroute::{ACCEL_REDIRECT, FinalResponse, Trail};
 use super::rule_phases::PhaseContext;
 use crate::Context;
 
@@ -206,21 +207,20 @@ impl FilterRuntime {
                 }
                 Verdict::CheckPath | Verdict::Reroute if !state.request.target.is_empty() => {
                     if let Filter::Lua(lua) = filter {
-                        lua.set_fixed_path(&mut state.request);
+                        lua.set_fixed_target(&mut state.request);
                     }
 
                     let builder = FilterId { rule: plan.key, position: *passed };
-                    let paths = cx.exchange.holdings.dry_runs.paths();
-                    paths.add_rewrite(cx.served, cx.routed.path, &mut state.request, builder);
-                }
-                Verdict::CheckFile if !state.file_path.is_empty() => {
-                    let FilterState { file_path, request, .. } = &*state;
-                    if let Err(error) = AccessCheck::new(cx).check_file(file_path, request) {
-                        return Verdict::Fail(error);
-                    }
+                    let mut sent = cx.routed.target();
+                    sent.query.take_if(|_| cx.exchange.trail().is_some_and(Trail::has_built_query));
 
                     let paths = cx.exchange.holdings.dry_runs.paths();
-                    paths.add_file(cx.served, cx.routed.path, request, file_path);
+                    paths.add_rewrite(cx.served, sent, &mut state.request, builder);
+                }
+                Verdict::CheckFile => {
+                    if let Err(error) = check_chosen_file(cx, state) {
+                        return Verdict::Fail(error);
+                    }
                 }
                 // A script may be a guard, so an error before its decision counts as a denial.
                 Verdict::Fail(_) | Verdict::Script(_)
@@ -280,10 +280,10 @@ impl FilterRuntime {
         }
     }
 
-    /// Whether a script can get an interpreter or a time slice.
+    /// Whether a queued script can get an interpreter.
     #[inline]
-    pub(super) fn has_runnable_scripts(&self) -> bool {
-        self.services.scripts.as_ref().is_some_and(|runtime| runtime.has_work())
+    pub(super) fn can_admit_script(&self) -> bool {
+        self.services.scripts.as_ref().is_some_and(|runtime| runtime.can_admit())
     }
 
     /// Submits the queued file jobs, and periodically releases unused filter resources.
@@ -305,6 +305,27 @@ impl FilterRuntime {
         stats.not_compressed.set(services.encoders.denied);
         services.files.submit(driver);
     }
+}
+
+/// Checks the policies for the other paths of the file that a filter has chosen, and schedules their
+/// dry runs.
+fn check_chosen_file(cx: &mut PhaseContext<'_>, state: &mut FilterState) -> Result<(), ProxyError> {
+    let FilterState { file_path, sibling, request, .. } = state;
+
+    if !file_path.is_empty() {
+        AccessCheck::new(cx).check_file(file_path, request)?;
+
+        let paths = cx.exchange.holdings.dry_runs.paths();
+        paths.add_file(cx.served, cx.routed.path, request, file_path);
+    }
+
+    if !sibling.path.is_empty() {
+        sibling.is_closed = !AccessCheck::new(cx).allows_sibling(&sibling.path);
+
+        let paths = cx.exchange.holdings.dry_runs.paths();
+        paths.add_sibling(cx.served, cx.routed.path, request, &sibling.path);
+    }
+    Ok(())
 }
 
 impl HttpProxy {
@@ -391,13 +412,6 @@ impl HttpProxy {
             exchange.spool_response(id, framing, &self.bodies.spools);
         }
         Some(head)
-    }
-
-    /// Whether a file or spool thread has a result. This must be polled, since a result wakes the shard
-    /// without an I/O event.
-    #[inline]
-    pub fn has_file_completions(&self) -> bool {
-        self.filters.services.files.has_completions() || self.bodies.spools.has_work()
     }
 
     /// Continues the requests and responses that have waited for a file thread.

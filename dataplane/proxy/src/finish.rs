@@ -12,7 +12,9 @@ use crate::Context;
 
 impl HttpProxy {
     pub(super) fn respond_with_error(&mut self, id: ExchangeId, error: ProxyError) {
-        self.report_rejected_task(id, error);
+        if let Some((tasks, exchange)) = self.tasks.as_mut().zip(self.exchanges.peek(id)) {
+            tasks.report_error(exchange, error);
+        }
         if self.cache_error(id, error) {
             return;
         }

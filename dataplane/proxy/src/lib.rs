@@ -124,7 +124,7 @@ pub use tunnels::{TunnelListener, TunnelPeer, Tunnels, pod_server_name};
 use admission::Admission;
 use batching::Batching;
 use date::Date;
-use exchange::{Exchanges, ResumeQueue, Wakeup};
+use exchange::{Exchanges, ResumeQueue};
 use observe::access_log::{AccessLog, MAX_LINE_AGE};
 use observe::access_writer::LineBatch;
 use observe::request_id::Random;
@@ -331,12 +331,8 @@ impl HttpProxy {
         }
         self.close_removed_backends(cx);
         self.conclude_checks(cx);
-        self.receive_task_outcomes();
-        self.complete_file_jobs(cx);
-        while let Some(id) = self.auth.next_verified(&mut self.exchanges, self.now) {
-            self.resumable.push(id, Wakeup::Verification);
-        }
-        if self.filters.has_runnable_scripts() {
+        resuming::collect_thread_results(self, cx);
+        if self.filters.can_admit_script() {
             self.schedule_scripts(cx);
         }
         self.resume_requests(cx);
@@ -412,19 +408,15 @@ impl HttpProxy {
     fn is_busy(&self) -> bool {
         !self.io.dirty.is_empty()
             || !self.resumable.is_empty()
-            || !self.heavy.is_empty()
+            || self.has_thread_results()
+            || self.has_heavy_work()
             || !self.h1.resumed.is_empty()
             || !self.h2.resumed.is_empty()
             || self.h3.is_busy()
-            || self.streams.has_ready()
             || self.cache.is_busy()
-            || self.has_file_completions()
-            || self.has_verified_credentials()
-            || self.has_task_outcomes()
             || self.subrequests.has_work()
-            || !self.backends.removed.is_empty()
-            || self.backends.checks.has_results()
-            || self.filters.has_runnable_scripts()
+            || self.backends.has_work()
+            || self.filters.can_admit_script()
     }
 
     /// Copies counts maintained by other threads into the proxy's metrics.

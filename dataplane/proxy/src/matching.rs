@@ -201,8 +201,7 @@ impl Matcher<'_> {
                 routed.rule = found.rule;
                 routed.path = reading.insert(taken.path);
                 routed.query.path = routed.path;
-                routed.is_path_normalized =
-                    !taken.keeps_spelling || !path.eq_ignore_ascii_case(received);
+                routed.is_path_normalized = !taken.keeps_spelling;
                 routed.is_reading = true;
             }
         }

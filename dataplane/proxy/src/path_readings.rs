@@ -3,13 +3,19 @@
 
 #![forbid(unsafe_code)]
 
+use std::collections::HashSet;
+
+use routing::config::access::Access;
 use routing::config::reroute_filters::{Visibility, namespace_of};
-use routing::config::{PortId, RuleId};
+use routing::config::{CompiledConfig, PortId, RuleId};
 use routing::route::aliases::{Alias, escaped, escaped_punctuation};
 use routing::route::{self, RouteMatch};
 
 use crate::ActiveConfig;
+use crate::auth::AuthPlan;
+use crate::filter::FilterPlan;
 use crate::matching::Forwarded;
+use crate::policy::rule_plan::RulePlan;
 use crate::reroute::Trail;
 
 /// The punctuation that a URL may contain only as an escape.
@@ -22,6 +28,9 @@ pub(crate) enum Spelling {
     OfRequest,
     /// A route with escapes, which may belong to another host.
     OfRoute,
+    /// An exact route, which may belong to another host, and to whose path the request adds a slash.
+    /// Only some backends ignore that slash, so the reading is judged like a built path.
+    WithoutLastSlash,
 }
 
 /// Matches one request with other paths.
@@ -38,15 +47,38 @@ pub(crate) struct TakenReading {
     pub(crate) path: Vec<u8>,
     pub(crate) found: RouteMatch,
     /// Whether the request keeps its spelling if that rule hands it on. It does if the rule of the
-    /// spelling would have forwarded it without any check.
+    /// spelling has no check that this one lacks.
     pub(crate) keeps_spelling: bool,
+}
+
+/// The exact paths of the rules that may refuse requests, or have policies. None ends with a slash.
+pub(crate) fn guarded_exact_paths(
+    config: &CompiledConfig,
+    plans: &[RulePlan],
+) -> HashSet<Box<[u8]>> {
+    let is_guarded = |rule: RuleId| {
+        let plan = plans[rule.0 as usize].filters.as_ref();
+
+        config.rule(rule).backends().len() == 0
+            || plan.is_some_and(|plan| plan.may_refuse || plan.has_policies())
+    };
+
+    let rows = config.route_rows().filter(|row| row.path_type == "Exact" && is_guarded(row.rule));
+    rows.filter(|row| !row.path.ends_with('/')).map(|row| row.path.as_bytes().into()).collect()
 }
 
 impl ActiveConfig {
     /// Whether the normalized `path` may have other readings.
     #[inline]
     pub(crate) fn has_readings(&self, path: &[u8]) -> bool {
-        !Alias::of(path).is_empty() || self.escaped_paths.respell(path).next().is_some()
+        !Alias::of(path).is_empty()
+            || !self.escaped_paths.is_empty() && self.escaped_paths.respell(path).next().is_some()
+            || self.without_last_slash(path).is_some()
+    }
+
+    #[inline]
+    fn without_last_slash<'p>(&self, path: &'p [u8]) -> Option<&'p [u8]> {
+        path.strip_suffix(b"/").filter(|path| self.guarded_exact_paths.contains(*path))
     }
 
     /// Passes each reading of `path` to `visit`, until that fails. `alias` is a scratch buffer.
@@ -56,24 +88,27 @@ impl ActiveConfig {
         alias: &mut Vec<u8>,
         mut visit: impl FnMut(&[u8], Spelling) -> Result<(), E>,
     ) -> Result<(), E> {
-        let aliases = Alias::of(path);
-        if aliases.is_empty() {
-            return self
-                .escaped_paths
-                .respell(path)
-                .try_for_each(|it| visit(&it, Spelling::OfRoute));
-        }
-
-        for kind in aliases {
-            kind.write(path, alias);
-            if alias != path {
-                visit(alias, Spelling::OfRequest)?;
+        let mut visit_both = |reading: &[u8], spelling| {
+            if reading != path {
+                visit(reading, spelling)?;
             }
+            let shorter = self.without_last_slash(reading);
+            shorter.map_or(Ok(()), |it| visit(it, Spelling::WithoutLastSlash))
+        };
+        let mut visit_spellings = |decoded: &[u8]| {
+            visit_both(decoded, Spelling::OfRequest)?;
+            self.escaped_paths
+                .respell(decoded)
+                .try_for_each(|it| visit_both(&it, Spelling::OfRoute))
+        };
 
-            let mut spellings = self.escaped_paths.respell(alias).filter(|it| it != path);
-            spellings.try_for_each(|it| visit(&it, Spelling::OfRoute))?;
+        match Alias::of(path) {
+            [] => visit_spellings(path),
+            aliases => aliases.iter().try_for_each(|kind| {
+                kind.write(path, alias);
+                visit_spellings(alias)
+            }),
         }
-        Ok(())
     }
 }
 
@@ -83,10 +118,10 @@ impl PathMatcher<'_> {
         &self,
         path: &[u8],
         alias: &mut Vec<u8>,
-        mut visit: impl FnMut(&[u8]) -> Result<(), E>,
+        mut visit: impl FnMut(&[u8], Spelling) -> Result<(), E>,
     ) -> Result<(), E> {
         self.served.try_readings(path, alias, |reading, spelling| {
-            if self.is_relevant(reading, spelling) { visit(reading) } else { Ok(()) }
+            if self.is_relevant(reading, spelling) { visit(reading, spelling) } else { Ok(()) }
         })
     }
 
@@ -96,8 +131,16 @@ impl PathMatcher<'_> {
         let has_escapes = |found: RouteMatch| {
             found.path(&self.served.config).windows(3).any(|it| escaped_punctuation(it).is_some())
         };
+        let is_exact = |found: RouteMatch| {
+            found.path(&self.served.config) == reading
+                && !self.is_matched_by(found.rule, &[reading, b"/"].concat())
+        };
 
-        spelling == Spelling::OfRequest || self.find(reading).is_some_and(has_escapes)
+        match spelling {
+            Spelling::OfRequest => true,
+            Spelling::OfRoute => self.find(reading).is_some_and(has_escapes),
+            Spelling::WithoutLastSlash => self.find(reading).is_some_and(is_exact),
+        }
     }
 
     /// The rule that the request would match with `path`.
@@ -112,7 +155,7 @@ impl PathMatcher<'_> {
         &self,
         path: &[u8],
         accepts: &dyn Fn(RuleId) -> bool,
-    ) -> Option<RuleId> {
+    ) -> Option<RouteMatch> {
         let ActiveConfig { config, patterns, .. } = self.served;
         let request = route::Request { path, ..self.request };
 
@@ -125,9 +168,13 @@ impl PathMatcher<'_> {
         found.map(|found| found.rule)
     }
 
-    /// Whether `rule` matches the request with `path`, even if another rule takes precedence.
+    /// The match of `rule` for the request with `path`, even if another rule takes precedence.
+    pub(crate) fn match_of(&self, rule: RuleId, path: &[u8]) -> Option<RouteMatch> {
+        self.find_among(path, &|other| other == rule)
+    }
+
     pub(crate) fn is_matched_by(&self, rule: RuleId, path: &[u8]) -> bool {
-        self.find_among(path, &|other| other == rule).is_some()
+        self.match_of(rule, path).is_some()
     }
 
     /// The rule to which a reading belongs. A route can write bytes such as `[` only as escapes, so
@@ -180,19 +227,15 @@ impl PathMatcher<'_> {
                 && !self.is_matched_by(rule, path)
         };
 
-        let is_unchecked = has_backends(matched)
-            && plan(matched).is_none_or(|plan| {
-                plan.access.is_empty()
-                    && plan.auth.policies.is_empty()
-                    && !plan.may_reroute
-                    && !plan.has_request_scripts()
-            });
+        let is_unchecked =
+            has_backends(matched) && !hands_on(matched) && self.has_checks_of(None, matched);
         // A file's name may contain a semicolon.
         let keeps_parameters = !self.may_forward(matched) && has_parameters(path);
 
         let mut taken: Option<TakenReading> = None;
-        let _ = self.try_readings(path, &mut Vec::new(), |reading| {
-            let is_possible = !keeps_parameters || has_parameters(reading);
+        let _ = self.try_readings(path, &mut Vec::new(), |reading, spelling| {
+            let is_possible = spelling != Spelling::WithoutLastSlash
+                && (!keeps_parameters || has_parameters(reading));
             let found = self.find(reading).filter(|found| is_possible && may_take(found.rule));
             let Some(found) = found else { return Ok(()) };
 
@@ -208,12 +251,30 @@ impl PathMatcher<'_> {
             }
 
             if is_final || taken.is_none() {
-                let keeps_spelling = is_unchecked && !is_final;
+                let keeps_spelling = !is_final && self.has_checks_of(plan(found.rule), matched);
                 taken = Some(TakenReading { path: reading.to_vec(), found, keeps_spelling });
             }
             if is_final { Err(()) } else { Ok(()) }
         });
         taken
+    }
+
+    /// Whether a rule with this `plan` has all policies, scripts and handoffs of the rule `other`.
+    fn has_checks_of(&self, plan: Option<&FilterPlan>, other: RuleId) -> bool {
+        let Some(other) = &self.served.rule_plans[other.0 as usize].filters else { return true };
+        let has_access = |access: &Access| {
+            plan.is_some_and(|plan| plan.access.iter().any(|own| own.policy == access.policy))
+        };
+        let has_auth = |auth: &AuthPlan| {
+            let mut policies = plan.into_iter().flat_map(|plan| &plan.auth.policies);
+            policies.any(|own| own.config.policy == auth.config.policy)
+        };
+
+        other.access.iter().all(has_access)
+            && other.auth.policies.iter().all(has_auth)
+            && !other.has_script_besides(plan, None)
+            && (!other.destinations.has_handoffs()
+                || plan.is_some_and(|plan| plan.destinations.has_handoffs_of(&other.destinations)))
     }
 
     /// Whether a backend or a task may get the requests of a rule.

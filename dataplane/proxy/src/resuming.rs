@@ -6,6 +6,7 @@
 use driver::Driver;
 
 use crate::auth::Authentication;
+use crate::enqueue::TaskPort;
 use crate::exchange::{Exchange, ExchangeId, FOREVER, Wait, Wakeup};
 use crate::heavy::{Visit, cost};
 use crate::phases::Resume;
@@ -19,6 +20,28 @@ impl HttpProxy {
             run_pass(self, cx);
         }
     }
+
+    /// Whether a thread for files, spools, credentials or tasks has a result. This must be polled,
+    /// since a result wakes the shard without an I/O event.
+    #[inline]
+    pub fn has_thread_results(&self) -> bool {
+        self.filters.services.files.has_completions()
+            || self.bodies.spools.has_work()
+            || self.auth.has_results()
+            || self.tasks.as_ref().is_some_and(TaskPort::has_outcome)
+    }
+}
+
+/// Queues the requests for which another thread has a result.
+#[inline]
+pub(super) fn collect_thread_results<D: Driver>(proxy: &mut HttpProxy, cx: &mut Context<'_, D>) {
+    if let Some(tasks) = &mut proxy.tasks {
+        tasks.deliver(&proxy.resumable);
+    }
+    while let Some(id) = proxy.auth.next_verified(&mut proxy.exchanges, proxy.now) {
+        proxy.resumable.push(id, Wakeup::Verification);
+    }
+    proxy.complete_file_jobs(cx);
 }
 
 #[inline(never)]
@@ -54,7 +77,9 @@ pub(crate) fn wake<D: Driver>(
             Resume::Start
         }
         Wakeup::FileLookup(lookup) => {
-            if let Some(filtering) = &mut exchange.routing.filters {
+            if let Some(dry_runs) = exchange.holdings.dry_runs.waiting() {
+                dry_runs.receive_lookup(Some(lookup));
+            } else if let Some(filtering) = &mut exchange.routing.filters {
                 filtering.state.files.lookup = Some(lookup);
             }
             Resume::Start
@@ -74,6 +99,17 @@ pub(crate) fn wake<D: Driver>(
                     return proxy.respond_with_error(id, error);
                 }
             }
+        }
+        // A submitted request never runs its phases again.
+        Wakeup::Task(outcome) => {
+            exchange.routing.wait = None;
+            exchange.deadlines.last_progress = proxy.now.mono;
+            proxy.io.buffers.put(&mut exchange.routing.held_head);
+
+            return match exchange.conclude_task(outcome) {
+                Ok(status) => proxy.respond_locally(id, Ok(status)),
+                Err(error) => proxy.respond_with_error(id, error),
+            };
         }
         Wakeup::Reroute => return proxy.take_planned_step(cx, id),
     };

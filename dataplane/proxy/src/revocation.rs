@@ -14,7 +14,7 @@ use crate::buffers::Buffers;
 use crate::error::ProxyError;
 use crate::exchange::Exchange;
 use crate::grpc::GrpcStatus;
-use crate::policy::judged_paths::readings_of;
+use crate::policy::judged_paths::other_readings;
 use crate::{Context, HttpProxy};
 
 /// The method and the normalized path of an inbound request that the policies have admitted. Empty
@@ -77,7 +77,8 @@ impl ActiveConfig {
             path: request.path,
             original_path: request.path,
         };
-        let paths = readings_of(request.path);
+        let mut paths = other_readings(request.path, None);
+        paths.push(request.path.to_vec());
         let index = plan.access.iter().position(|access| {
             let is_exempt =
                 access.is_dry_run || exchange.is_exempt_preflight() && access.uses_identity();

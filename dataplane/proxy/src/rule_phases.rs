@@ -143,7 +143,7 @@ impl RulePhases<'_> {
     /// The phases that judge the backend's view after each rewrite, so that no rewrite leads past a
     /// policy.
     fn check_rewrite(&mut self, backend_target: RequestTarget<'_>) -> PhaseResult {
-        AccessCheck::new(&mut self.cx).check_rewrite(backend_target.path)?;
+        AccessCheck::new(&mut self.cx).check_rewrite(backend_target)?;
         self.auth.check_rewrite(&mut self.cx, self.filters, backend_target)?;
         self.charge_limits(backend_target, Stage::All)
     }

@@ -126,6 +126,12 @@ impl Backends {
         let checks = HealthChecks::new(now);
         Self { pool, private, turns, removed, checks, shares, scarcity: Scarcity::default() }
     }
+
+    /// Whether removed endpoints or the results of health checks wait for a turn.
+    #[inline]
+    pub(super) fn has_work(&self) -> bool {
+        !self.removed.is_empty() || self.checks.has_results()
+    }
 }
 
 /// Scratch buffers that are reused for each HTTP message.

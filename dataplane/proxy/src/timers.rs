@@ -223,7 +223,18 @@ impl HttpProxy {
                 return self.resumable.push(id, Wakeup::Delay(until));
             }
             Some(Wait::Commit(until)) if until <= self.now.mono => {
-                return self.commit_timed_out(id);
+                let tasks = self.tasks.as_ref();
+                let Some(deadline) = tasks.and_then(|it| it.extended_deadline(self.now.mono))
+                else {
+                    return self
+                        .resumable
+                        .push(id, Wakeup::Task(Err(ProxyError::TasksUnavailable)));
+                };
+
+                if let Some(exchange) = self.exchanges.get(id) {
+                    exchange.routing.wait = Some(Wait::Commit(deadline));
+                }
+                return self.arm_exchange(id);
             }
             Some(Wait::Script(deadline)) if deadline <= self.now.mono => {
                 return self.resumable.push(id, Wakeup::Script);

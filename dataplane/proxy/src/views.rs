@@ -58,7 +58,7 @@ pub(super) struct ClientRequest<'a> {
     /// The value of `X-Request-Id`.
     pub(super) id: &'a [u8],
     /// The headers of the backend's response that has routed the request again.
-    pub(super) previous_response: Lines<'a>,
+    pub(super) previous_response: Option<Lines<'a>>,
     /// The results of the request's Lua filters, once it has reached one.
     pub(super) scripts: Option<&'a RequestScripts>,
 }

@@ -35,6 +35,7 @@ use crate::backend::share::IdleCount;
 use crate::backend::target::AddressText;
 use crate::filter::{FilterPlan, PlanInputs};
 use crate::observe::request_counts::CountRegistry;
+use crate::path_readings::guarded_exact_paths;
 use crate::policy::destinations::named_rule_keys;
 use crate::policy::ledger::LimitTag;
 use crate::policy::limit_headers::{self, QuotaWindow};
@@ -318,19 +319,16 @@ impl EndpointRegistry {
         let rule_plans = rule_plans(&config, inputs, (&members, &endpoints), &mut path_errors);
         let mut filters = rule_plans.iter().filter_map(|plan| plan.filters.as_ref());
         let has_caches = filters.clone().any(|it| it.has_cache);
-        let has_guards = filters.clone().any(|it| it.has_request_hooks)
+        let has_guards = filters.clone().any(|it| it.may_refuse)
             || (0..config.rules()).any(|n| config.rule(RuleId(n)).backends().len() == 0);
         let has_request_scripts = filters.clone().any(|it| it.has_request_scripts());
         let escaped_paths = EscapedPaths::of(&config);
+        let guarded_exact_paths = guarded_exact_paths(&config, &rule_plans);
         let named_rule_keys = named_rule_keys(&config, &rule_plans);
         let has_path_decoding =
             filters.clone().any(|it| it.options.path_decoding != PathDecoding::Never);
         let has_named_rules = filters.clone().any(|it| it.options.visibility == Visibility::Named);
-        let has_access_policies = filters.any(|it| {
-            !it.access.is_empty()
-                || !it.auth.policies.is_empty()
-                || it.options.visibility == Visibility::Internal
-        });
+        let has_access_policies = filters.any(|it| it.has_policies());
         let breakers = self.breakers(&config);
         let counts = self.counts.follow(&config, self.shards);
         let sockets = Vec::new();
@@ -360,6 +358,7 @@ impl EndpointRegistry {
             has_guards,
             has_request_scripts,
             escaped_paths,
+            guarded_exact_paths,
             has_path_decoding,
             preserves_all_paths: inputs.preserves_paths,
             has_named_rules,

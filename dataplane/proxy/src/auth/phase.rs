@@ -10,6 +10,7 @@ use super::{
     Attempt, AuthPlan, AuthRuntime, Authentication, Method, MethodProgress, Outcome, Rejection,
     RuleAuth, forward,
 };
+use crate::ActiveConfig;
 use crate::error::ProxyError;
 use crate::exchange::{Exchange, ExchangeId, Exchanges, Wait};
 use crate::filtering::FilterRuntime;
@@ -17,7 +18,6 @@ use crate::phases::{Incoming, Stop};
 use crate::rule_phases::{PhaseContext, PhaseResult};
 use crate::subrequest::Subrequests;
 use crate::views::RequestTarget;
-use crate::{ActiveConfig, HttpProxy};
 
 /// How long a request waits for its token's signing key to be fetched.
 const KEYS_TIMEOUT: Nanos = Nanos(3 * Nanos::SECOND.0);
@@ -216,16 +216,13 @@ impl<'a> Authenticator<'a> {
     }
 }
 
-impl HttpProxy {
-    /// Whether a worker thread has finished verifying credentials. This must be polled, since a
-    /// result wakes the shard without an I/O event.
-    #[inline]
-    pub fn has_verified_credentials(&self) -> bool {
-        self.auth.workers.has_done()
-    }
-}
-
 impl AuthRuntime {
+    /// Whether a worker thread has finished verifying credentials.
+    #[inline]
+    pub(crate) fn has_results(&self) -> bool {
+        self.workers.has_done()
+    }
+
     /// Applies the next result of a worker thread, and returns the request that has waited for it.
     #[inline]
     pub(crate) fn next_verified(

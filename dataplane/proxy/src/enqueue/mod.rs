@@ -21,20 +21,17 @@ pub use plan::EnqueuePlan;
 pub use port::{BridgePort, CommitExtension, FilterId, Rejection, TaskPort, Ticket, task_ports};
 pub use submission::Submission;
 
+use super::ActiveConfig;
 use super::body_stream::{BodyStream, Source};
 use super::error::ProxyError;
-use super::exchange::{Exchange, ExchangeId, FOREVER, Wait};
+use super::exchange::{Exchange, FOREVER, Wait};
 use super::filter::push_line;
 use super::phases::Stop;
 use super::rule_phases::{PhaseContext, PhaseResult};
 use super::views::BackendRequest;
-use super::{ActiveConfig, HttpProxy};
 
 /// How long a request waits for the commit of its task.
 pub const COMMIT_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
-
-/// How often a request checks whether the extension of its deadline still holds.
-const EXTENSION_STEP: Nanos = Nanos::SECOND;
 
 /// What the bridge has done with a valid request.
 #[derive(Debug)]
@@ -52,6 +49,28 @@ impl Exchange {
     #[inline]
     fn enqueue_plan(&self) -> Option<&std::sync::Arc<EnqueuePlan>> {
         self.routing.filters.as_ref()?.plan.enqueue.as_ref()
+    }
+
+    /// Prepares the response for the outcome of the request's task, and returns its status.
+    pub(super) fn conclude_task(&mut self, outcome: TaskOutcome) -> Result<u16, ProxyError> {
+        match outcome.inspect_err(|error| self.add_retry_after(*error))? {
+            Accepted::Task(run) => {
+                self.record.set_run(run);
+                let plan = self.enqueue_plan().ok_or(ProxyError::TasksUnavailable)?;
+
+                let status = plan.settings.status;
+                // Slack shows the body of a 200 to its user, or takes it for an error.
+                let is_slack_reply = status == 200 && plan.settings.is_for_slack();
+                if !matches!(status, 204 | 205) && !is_slack_reply {
+                    self.set_own_body("application/json", &format!("{{\"run\": {run}}}\n"));
+                }
+                Ok(status)
+            }
+            Accepted::Challenge(text) => {
+                self.set_own_body("text/plain", &text);
+                Ok(200)
+            }
+        }
     }
 
     fn set_own_body(&mut self, content_type: &str, body: &str) {
@@ -131,78 +150,4 @@ pub(super) fn submit(cx: &mut PhaseContext<'_>, port: Option<&mut TaskPort>) -> 
     cx.exchange.request.head.has_requested_body = true;
     cx.exchange.deadlines.idle_timeout = FOREVER;
     Err(Stop::Wait(Wait::Commit(deadline)))
-}
-
-impl HttpProxy {
-    /// Whether the bridge has the outcome of a task. This must be polled, since an outcome wakes the
-    /// shard without an I/O event.
-    #[inline]
-    pub fn has_task_outcomes(&self) -> bool {
-        self.tasks.as_ref().is_some_and(TaskPort::has_outcome)
-    }
-
-    /// Responds to the requests whose tasks have an outcome.
-    #[inline]
-    pub(super) fn receive_task_outcomes(&mut self) {
-        while let Some((id, outcome)) = self.tasks.as_mut().and_then(TaskPort::next_outcome) {
-            self.conclude_task(id, outcome);
-        }
-    }
-
-    /// Tells the bridge about an error response, if the request was meant to become a task.
-    pub(super) fn report_rejected_task(&mut self, id: ExchangeId, error: ProxyError) {
-        let plan = self.exchanges.peek(id).and_then(Exchange::enqueue_plan);
-
-        if let Some((plan, port)) = plan.zip(self.tasks.as_mut()) {
-            port.report(Rejection { plan: plan.clone(), error });
-        }
-    }
-
-    /// Gives up on the commit of a task, unless an upgrade has extended its deadline.
-    pub(super) fn commit_timed_out(&mut self, id: ExchangeId) {
-        let now = self.now.mono;
-        let extended = self.tasks.as_ref().map(TaskPort::extended_deadline);
-        let Some(deadline) = extended.filter(|deadline| *deadline > now) else {
-            return self.conclude_task(id, Err(ProxyError::TasksUnavailable));
-        };
-
-        if let Some(exchange) = self.exchanges.get(id) {
-            exchange.routing.wait = Some(Wait::Commit(deadline.min(now.after(EXTENSION_STEP))));
-        }
-        self.arm_exchange(id);
-    }
-
-    /// Responds to a request that waits for the commit of its task.
-    fn conclude_task(&mut self, id: ExchangeId, outcome: TaskOutcome) {
-        let Some(exchange) = self.exchanges.get(id) else { return };
-        if exchange.routing.wait.take_if(|wait| matches!(wait, Wait::Commit(_))).is_none() {
-            return;
-        }
-        self.io.buffers.put(&mut exchange.routing.held_head);
-        exchange.deadlines.last_progress = self.now.mono;
-
-        let status = match outcome {
-            Ok(Accepted::Task(run)) => {
-                exchange.record.set_run(run);
-                let Some(plan) = exchange.enqueue_plan() else { return };
-
-                let status = plan.settings.status;
-                // Slack shows the body of a 200 to its user, or takes it for an error.
-                let is_slack_reply = status == 200 && plan.settings.is_for_slack();
-                if !matches!(status, 204 | 205) && !is_slack_reply {
-                    exchange.set_own_body("application/json", &format!("{{\"run\": {run}}}\n"));
-                }
-                status
-            }
-            Ok(Accepted::Challenge(text)) => {
-                exchange.set_own_body("text/plain", &text);
-                200
-            }
-            Err(error) => {
-                exchange.add_retry_after(error);
-                return self.respond_with_error(id, error);
-            }
-        };
-        self.respond_locally(id, Ok(status));
-    }
 }

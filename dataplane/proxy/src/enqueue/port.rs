@@ -17,7 +17,7 @@ use lock_free::channel::ring::{Receiver, Sender, ring};
 
 use super::{EnqueuePlan, Submission, TaskOutcome};
 use crate::error::ProxyError;
-use crate::exchange::ExchangeId;
+use crate::exchange::{Exchange, ExchangeId, ResumeQueue, Wakeup};
 
 /// Maximum number of submissions of one shard without an outcome.
 const MAX_PENDING: usize = 2_048;
@@ -30,6 +30,8 @@ const MIN_SHARD_BYTES: usize = 4 << 20;
 /// One filter holds at most this multiple of the room that is still free, so that a flood of one
 /// route leaves room for the others.
 const MAX_SHARE_OF_FREE: usize = 3;
+/// How often a request checks whether the extension of its deadline still holds.
+const EXTENSION_STEP: Nanos = Nanos::SECOND;
 
 /// Identifies the Enqueue filter of one rule in one version of the configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -190,12 +192,18 @@ impl TaskPort {
         Ok(())
     }
 
-    pub(super) fn report(&mut self, rejection: Rejection) {
+    /// Tells the bridge about an error response, if the request was meant to become a task.
+    pub(crate) fn report_error(&mut self, exchange: &Exchange, error: ProxyError) {
+        let Some(plan) = exchange.enqueue_plan() else { return };
+
+        let rejection = Rejection { plan: plan.clone(), error };
         self.needs_wake |= self.rejections.push(Box::new(rejection)).is_ok();
     }
 
-    pub(super) fn extended_deadline(&self) -> Nanos {
-        self.extension.deadline()
+    /// The next deadline of a commit that is overdue, if an upgrade has extended it.
+    pub(crate) fn extended_deadline(&self, now: Nanos) -> Option<Nanos> {
+        let deadline = self.extension.deadline();
+        (deadline > now).then(|| deadline.min(now.after(EXTENSION_STEP)))
     }
 
     /// Wakes the bridge once for all submissions of a turn.
@@ -207,19 +215,20 @@ impl TaskPort {
     }
 
     #[inline]
-    pub(super) fn has_outcome(&self) -> bool {
+    pub(crate) fn has_outcome(&self) -> bool {
         !self.budget.is_unused() && !self.outcomes.is_empty()
     }
 
+    /// Queues the requests whose tasks have an outcome.
     #[inline]
-    pub(super) fn next_outcome(&mut self) -> Option<(ExchangeId, TaskOutcome)> {
-        if self.budget.is_unused() {
-            return None;
+    pub(crate) fn deliver(&mut self, resumable: &ResumeQueue) {
+        while !self.budget.is_unused()
+            && let Some(reply) = self.outcomes.pop()
+        {
+            let (ticket, outcome) = *reply;
+            self.budget.release(ticket.filter, ticket.bytes);
+            resumable.push(ticket.exchange, Wakeup::Task(outcome));
         }
-
-        let (ticket, outcome) = *self.outcomes.pop()?;
-        self.budget.release(ticket.filter, ticket.bytes);
-        Some((ticket.exchange, outcome))
     }
 }
 

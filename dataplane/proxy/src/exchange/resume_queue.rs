@@ -11,6 +11,7 @@ use base::time::Nanos;
 
 use super::{ExchangeId, Wait};
 use crate::cache::Grant;
+use crate::enqueue::TaskOutcome;
 use crate::error::ProxyError;
 use crate::files::Lookup;
 use crate::policy::limits::LimitReply;
@@ -31,6 +32,8 @@ pub(crate) enum Wakeup {
     Reroute,
     /// The script has a reply or a time slice, or has reached its timeout.
     Script,
+    /// The task is committed or rejected, or the request has given up on it.
+    Task(TaskOutcome),
 }
 
 /// A handle to the queue. Each part of the proxy that ends waits has a clone.
@@ -64,6 +67,7 @@ impl Wakeup {
             Self::Buffered => wait == Wait::Buffered,
             Self::Reroute => wait == Wait::Reroute,
             Self::Script => matches!(wait, Wait::Script(_)),
+            Self::Task(_) => matches!(wait, Wait::Commit(_)),
         }
     }
 }

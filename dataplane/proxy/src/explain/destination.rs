@@ -9,7 +9,7 @@ use super::Walk;
 use super::reroutes::RuleEnd;
 use super::rewrites::FilterRun;
 use crate::ProxyError;
-use crate::filter::Verdict;
+use crate::filter::{self, Verdict};
 use crate::policy::dry_run::Delivery;
 
 impl Walk<'_> {
@@ -59,6 +59,13 @@ impl Walk<'_> {
                     }
                 }
                 Action::ServeFiles(root) => {
+                    let mut own = plan.into_iter().flat_map(|plan| plan.chain(None));
+                    let files = own.find(|it| matches!(it, filter::Filter::StaticFiles(_)));
+                    if files
+                        .is_some_and(|it| matches!(self.call_filter(it, run), Verdict::CheckFile))
+                    {
+                        self.check_chosen_file(run)?;
+                    }
                     if let Some(end) = self.make_dry_runs(run, Delivery::File)? {
                         return Ok(Some(end));
                     }

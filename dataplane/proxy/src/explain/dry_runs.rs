@@ -6,14 +6,16 @@ use base::time::{Nanos, Now};
 use routing::config::PortId;
 
 use super::Walk;
+use super::policies::PathSource;
 use super::reroutes::RuleEnd;
 use super::rewrites::FilterRun;
 use crate::ProxyError;
 use crate::decoded_path::PathForm;
 use crate::exchange::ExchangeId;
 use crate::files::Files;
-use crate::filter::{Filter, Services};
+use crate::filter::{Filter, FilterState, Services};
 use crate::policy::dry_run::{Delivery, DryRuns, End, FilterId, PathKind, Subject};
+use crate::policy::judged_paths::{JudgedPath, Scope};
 
 impl<'a> Walk<'a> {
     /// Continues with a reading of the path, in `out`, if a rule takes the request with that.
@@ -41,9 +43,42 @@ impl<'a> Walk<'a> {
 
         if let Some(position) = plan.chain(None).position(|other| std::ptr::eq(other, filter)) {
             let builder = FilterId { rule: plan.key, position };
+            let mut sent = self.target();
+            sent.query.take_if(|_| self.history.trail.has_built_query());
+
             let paths = &mut self.history.dry_runs.paths;
-            paths.add_rewrite(self.served, self.query.path, &mut run.state.request, builder);
+            paths.add_rewrite(self.served, sent, &mut run.state.request, builder);
         }
+    }
+
+    /// Checks the policies for the other paths of the file that a filter has chosen, and schedules
+    /// their dry runs.
+    pub(super) fn check_chosen_file(&mut self, run: &mut FilterRun) -> Result<(), ProxyError> {
+        let place = (run.port, run.rule);
+        let FilterState { file_path, sibling, request, .. } = &mut run.state;
+
+        if !file_path.is_empty() {
+            let is_derived = !request.target.is_empty();
+            let source = PathSource::Rewrite { is_literal: self.query.path.ends_with(b"/") };
+            self.judge_paths(place, source, |paths, check| {
+                paths.of_other_path(file_path, Scope::NamingPath, &mut Vec::new(), |judged| {
+                    check(JudgedPath { is_derived, ..judged })
+                })
+            })?;
+            self.history.dry_runs.paths.add_file(self.served, self.query.path, request, file_path);
+        }
+
+        if !sibling.path.is_empty() {
+            let path = &sibling.path;
+            let source = PathSource::Rewrite { is_literal: true };
+            let verdict = self.judge_paths(place, source, |paths, check| {
+                paths.of_other_path(path, Scope::NamingPath, &mut Vec::new(), check)
+            });
+
+            sibling.is_closed = verdict.is_err();
+            self.history.dry_runs.paths.add_sibling(self.served, self.query.path, request, path);
+        }
+        Ok(())
     }
 
     /// Makes the pending dry runs. Returns the end of the rule if the client gets the response of one.
@@ -63,6 +98,11 @@ impl<'a> Walk<'a> {
             self.step("access", text);
         }
 
+        if runs.take_closed_sibling() || run.state.sibling.is_closed {
+            let path = run.state.sibling.path.escape_ascii();
+            self.step("access", format!("{path} is closed, so its original is sent"));
+        }
+
         let refused = result.err().zip(runs.refused_path());
         let outcome = match refused {
             Some((end, (path, kind))) => self.explain_refusal(&end, path, kind).map(Some),
@@ -80,7 +120,7 @@ impl<'a> Walk<'a> {
     ) -> Result<(), End> {
         let headers = &self.headers();
         let subject = Subject {
-            paths: &self.judged_paths(run.port, run.rule, headers),
+            paths: self.judged_paths(run.port, run.rule, headers),
             request: self.client_request(run.rule),
             delivery,
             backend: None,

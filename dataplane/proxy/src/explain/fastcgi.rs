@@ -7,7 +7,6 @@ use super::policies::PathSource;
 use super::rewrites::FilterRun;
 use crate::ProxyError;
 use crate::filter::Verdict;
-use crate::policy::judged_paths::Scope;
 use crate::views::RequestTarget;
 
 impl Walk<'_> {
@@ -26,16 +25,7 @@ impl Walk<'_> {
         let filter = plan.chain(None).last().ok_or(ProxyError::NoFilter)?;
 
         if let Verdict::CheckFile = self.run_filter(filter, false, run)? {
-            let script = &run.state.file_path;
-            self.judge_paths(
-                (run.port, run.rule),
-                PathSource::Rewrite { is_literal: false },
-                |paths, check| {
-                    paths.of_other_path(script, Scope::NamingPath, &mut Vec::new(), check)
-                },
-            )?;
-            let paths = &mut self.history.dry_runs.paths;
-            paths.add_file(served, self.query.path, &run.state.request, script);
+            self.check_chosen_file(run)?;
             self.run_filter(filter, false, run)?;
         }
 

@@ -166,10 +166,11 @@ impl Walk<'_> {
         if !self.history.trail.has_unmatched_path() {
             return Ok(());
         }
+        let target = self.target();
         self.judge_paths(
             (port, rule),
             PathSource::Rewrite { is_literal: self.history.trail.is_path_literal() },
-            |paths, check| paths.of_rewritten_path(path, &mut Vec::new(), check),
+            |paths, check| paths.of_rewritten_path(target, &mut Vec::new(), check),
         )
     }
 

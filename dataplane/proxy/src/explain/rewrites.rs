@@ -8,7 +8,6 @@ use super::Walk;
 use super::policies::PathSource;
 use crate::ProxyError;
 use crate::auth::RuleAuth;
-use crate::cache::Lines;
 use crate::exchange::ExchangeId;
 use crate::files::Files;
 use crate::filter::{Filter, FilterState, RequestContext, Services, Verdict};
@@ -49,16 +48,7 @@ impl Walk<'_> {
         tests_files: bool,
         run: &mut FilterRun,
     ) -> Result<Verdict, ProxyError> {
-        let verdict = self.call_hook(run, |cx| {
-            loop {
-                match filter.on_request(cx) {
-                    Verdict::Wait => {
-                        cx.state.files.lookup = cx.services.files.finish_lookup_blocking()
-                    }
-                    verdict => return verdict,
-                }
-            }
-        });
+        let verdict = self.call_filter(filter, run);
         if matches!(verdict, Verdict::CheckPath | Verdict::Reroute) {
             self.add_rewrite(filter, run);
         }
@@ -79,6 +69,20 @@ impl Walk<'_> {
             _ => {}
         }
         Ok(verdict)
+    }
+
+    /// Calls a filter's request hook, and makes its lookups at once.
+    pub(super) fn call_filter(&self, filter: &Filter, run: &mut FilterRun) -> Verdict {
+        self.call_hook(run, |cx| {
+            loop {
+                match filter.on_request(cx) {
+                    Verdict::Wait => {
+                        cx.state.files.lookup = cx.services.files.finish_lookup_blocking()
+                    }
+                    verdict => return verdict,
+                }
+            }
+        })
     }
 
     pub(super) fn call_hook<T>(
@@ -117,7 +121,7 @@ impl Walk<'_> {
             identity: &self.identity,
             route: self.served.config.rule(rule).route_bytes(),
             id: b"-",
-            previous_response: Lines(b""),
+            previous_response: None,
             scripts: None,
         }
     }
@@ -127,7 +131,7 @@ impl Walk<'_> {
         self.judge_paths(
             (run.port, run.rule),
             PathSource::Rewrite { is_literal: run.state.request.is_literal_path },
-            |paths, check| paths.of_rewritten_path(target.path, &mut Vec::new(), check),
+            |paths, check| paths.of_rewritten_path(target, &mut Vec::new(), check),
         )?;
         let policies = self.served.auth(run.rule).into_iter().flat_map(|auth| &auth.policies);
         for config in policies.map(|policy| &policy.config) {

@@ -9,6 +9,7 @@ use super::OpenFile;
 use super::open_file::Version;
 use super::search::Location;
 use crate::date::imf_fixdate;
+use crate::filter::compression::AcceptEncoding;
 
 /// The start of 1990. Build tools give all files one earlier modification time: Nix 1970, zip 1980
 /// and npm 1985.
@@ -60,6 +61,12 @@ impl Asset {
         encoded: Vec<Representation>,
     ) -> Self {
         Self { media_type, index, identity, encoded, real_root: None, hash: 0 }
+    }
+
+    /// The sibling with the best of the `accepted` encodings, or else the original.
+    pub(crate) fn representation(&self, accepted: AcceptEncoding) -> &Representation {
+        let best = accepted.best(self.encoded.iter().filter_map(|it| it.encoding));
+        self.encoded.iter().find(|it| it.encoding == best).unwrap_or(&self.identity)
     }
 }
 

@@ -12,7 +12,7 @@ use rustix::io::Errno;
 /// Maximum attempts to resolve a path, which can fail while other processes rename directories.
 const MAX_ATTEMPTS: usize = 8;
 /// The kernel's limit of symbolic links in one path (`MAXSYMLINKS`).
-const MAX_LINKS: usize = 40;
+pub(super) const MAX_LINKS: usize = 40;
 const DIRECTORY_FLAGS: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
 /// Opens the relative `path` below `root`. Fails with `EXDEV` if the path or a link in it is

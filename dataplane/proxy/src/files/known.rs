@@ -10,7 +10,7 @@
 //!
 //! Small files are read again, since writes through `mmap` need not change their version.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::os::unix::ffi::OsStrExt;
@@ -30,7 +30,7 @@ use super::{Asset, Content, OpenFile, Representation, VALIDITY};
 /// Age of a [`ResolvedRoot`] at which one request goes to a file thread, so that it does not expire.
 const RENEWAL_AGE: Nanos = Nanos(VALIDITY.0 / 4 * 3);
 /// Maximum number of directories of a root whose versions are remembered.
-const MAX_DIRECTORIES: usize = 256;
+const MAX_DIRECTORIES: usize = 4_096;
 /// Estimated time to open and read one file.
 const OPEN_NS: u64 = 10_000;
 
@@ -98,7 +98,7 @@ struct CheckedScope {
 
 /// The versions that directories have had since a scope was checked.
 #[derive(Debug, Default)]
-struct Directories(HashMap<Box<OsStr>, Version>);
+struct Directories(HashSet<Version>);
 
 /// Opens and reads files as far as the kernel's caches allow.
 #[derive(Debug, Default)]
@@ -198,25 +198,25 @@ impl KnownFiles {
 }
 
 impl Directories {
-    /// The version of a directory in which a file is open. That keeps the directory in the kernel's
-    /// cache, so this does not block.
-    fn version(&mut self, path: &Path) -> Option<Version> {
-        if let Some(version) = self.0.get(path.as_os_str()) {
-            return Some(*version);
+    /// Whether a directory in which a file is open still has its `version`. The file keeps the directory
+    /// in the kernel's cache, so this does not block.
+    fn is_unchanged(&mut self, path: &Path, version: Version) -> bool {
+        if self.0.contains(&version) {
+            return true;
         }
 
-        let version = Version::of(&fs::metadata(path).ok()?);
-        if self.0.len() < MAX_DIRECTORIES {
-            self.0.insert(path.as_os_str().into(), version);
+        let is_unchanged = fs::metadata(path).is_ok_and(|now| Version::of(&now) == version);
+        if is_unchanged && self.0.len() < MAX_DIRECTORIES {
+            self.0.insert(version);
         }
-        Some(version)
+        is_unchanged
     }
 }
 
 impl Opener {
     fn open_asset(&mut self, known: &KnownFile, directories: &mut Directories) -> Option<Asset> {
         let file = self.open(&known.path, &known.identity)?;
-        if directories.version(known.path.parent()?)? != known.directory {
+        if !directories.is_unchanged(known.path.parent()?, known.directory) {
             return None;
         }
 

@@ -37,6 +37,7 @@ pub(super) use open_file::OpenFile;
 
 use super::error::ProxyError;
 use super::exchange::ExchangeId;
+use super::filter::compression::AcceptEncoding;
 use super::views::ClientRequest;
 use compressed::CompressedFiles;
 use followers::{Followers, LateFollowers};
@@ -95,6 +96,8 @@ pub(super) struct Requester {
     /// Whether a backend has responded to the request. It may just have written the file, so the
     /// request gets a lookup of its own.
     follows_response: bool,
+    /// Decides which precompressed sibling the request gets. No other one is checked for it.
+    accepted: AcceptEncoding,
 }
 
 /// The result of a file thread's job, delivered to the waiting exchange.
@@ -152,7 +155,12 @@ struct Refresh {
 
 impl Requester {
     pub(super) fn new(request: &ClientRequest<'_>, exchange: ExchangeId, now: Now) -> Self {
-        Self { exchange, now, follows_response: !request.previous_response.0.is_empty() }
+        let follows_response = request.previous_response.is_some();
+        Self { exchange, now, follows_response, accepted: AcceptEncoding::default() }
+    }
+
+    pub(super) fn accepting(self, accepted: AcceptEncoding) -> Self {
+        Self { accepted, ..self }
     }
 }
 
@@ -187,7 +195,7 @@ impl Files {
         name: &[u8],
         requester: Requester,
     ) -> Option<Lookup> {
-        let Requester { exchange, now, follows_response } = requester;
+        let Requester { exchange, now, follows_response, accepted } = requester;
         self.compressed.now = now.mono;
         self.key.clear();
         self.key.extend_from_slice(&root.id.to_ne_bytes());
@@ -196,7 +204,7 @@ impl Files {
         let mut refresh = None;
         if !follows_response {
             if let Some(entry) = self.cache.get(&self.key[..]) {
-                if let Some(lookup) = entry.current_lookup(now.mono) {
+                if let Some(lookup) = entry.current_lookup(accepted, now.mono) {
                     return Some(lookup.clone());
                 }
                 refresh = entry.refresh;
@@ -262,7 +270,9 @@ impl Files {
         let reopened = self.known.reopen(root.id, &self.key, hash, descriptors, now)?;
 
         let probes = || Probes::of_asset(root, name, &reopened.asset);
-        if reopened.is_indirect && !probes().are_current() {
+        // A new index file shows in the directory's version only after a while.
+        let has_skipped_index = root.indexes_before(&reopened.asset).next().is_some();
+        if (reopened.is_indirect || has_skipped_index) && !probes().are_current(|_| true) {
             return None;
         }
         let reuse = (reopened.idle < HOT_INTERVAL).then(|| Reuse::IfCurrent(probes()));
@@ -365,7 +375,7 @@ impl Files {
         self.known.set_file(hash, found.known, request.started.mono);
 
         let lookup = found.asset.map_or_else(|other| other, |asset| self.adopt(asset, hash));
-        let is_current = || found.reuse.as_ref().is_some_and(Reuse::is_allowed);
+        let is_current = || found.reuse.as_ref().is_some_and(|reuse| reuse.is_allowed(|_| true));
         let unserved = self.followers.complete(request.id, &lookup, is_current);
 
         let repeated = unserved.map(|followers| (followers, request.key.clone()));
@@ -472,9 +482,14 @@ impl Files {
 }
 
 impl Entry {
-    fn current_lookup(&self, now: Nanos) -> Option<&Lookup> {
-        let reusable = self.reusable.as_ref()?;
-        (now < self.expires && reusable.reuse.is_allowed()).then_some(&reusable.lookup)
+    fn current_lookup(&self, accepted: AcceptEncoding, now: Nanos) -> Option<&Lookup> {
+        let Reusable { lookup, reuse } = self.reusable.as_ref()?;
+        let is_sent = |encoding| match lookup {
+            Lookup::File(asset) => asset.representation(accepted).encoding == Some(encoding),
+            _ => false,
+        };
+
+        (now < self.expires && reuse.is_allowed(is_sent)).then_some(lookup)
     }
 }
 

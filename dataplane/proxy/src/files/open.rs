@@ -153,6 +153,14 @@ impl Root {
         if name.is_empty() { self.path.clone() } else { self.path.join(OsStr::from_bytes(name)) }
     }
 
+    /// The names of the index files that would take precedence over that of `asset`.
+    pub(super) fn indexes_before<'a>(
+        &'a self,
+        asset: &'a Asset,
+    ) -> impl Iterator<Item = &'a String> {
+        self.index.iter().take_while(|name| asset.index.as_ref().is_some_and(|own| own != *name))
+    }
+
     fn flags(&self) -> OFlags {
         if self.is_served { READ_FLAGS } else { LOCATE_FLAGS }
     }

@@ -4,13 +4,15 @@
 //! writes through `mmap`, changes of the protected paths, and new siblings of the file that was found.
 
 use std::ffi::OsStr;
-use std::fs;
+use std::fs::{self, Metadata};
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
+use routing::config::extension_filters::Encoding;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
 use rustix::io::Errno;
 
+use super::beneath::MAX_LINKS;
 use super::open_file::Version;
 use super::{Asset, Lookup, Root, extension};
 
@@ -37,6 +39,8 @@ pub(super) struct Probes(Vec<Probe>);
 struct Probe {
     path: PathBuf,
     expected: Expected,
+    /// The encoding of a sibling, which only the requests that get it must check.
+    encoding: Option<Encoding>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -46,6 +50,11 @@ enum Expected {
     /// This inode, whose content does not matter.
     Inode(Version),
     Unchanged(Version),
+    /// This symbolic link, which is not followed.
+    Link(Version),
+    /// No index file that would take precedence. The kernel's cache has each new file, so an
+    /// inconclusive check holds, too.
+    NoIndex,
 }
 
 /// The result of checking [`Probes`].
@@ -69,7 +78,7 @@ impl Reuse {
         result: &Result<Asset, Lookup>,
         is_settled: impl Fn(Version) -> bool,
     ) -> Option<Self> {
-        let probes = match result {
+        let mut probes = match result {
             Ok(asset) => Probes::of_asset(root, name, asset).with_real_root(root, asset)?,
             Err(miss) => Probes::of_miss(root, name, miss)?,
         };
@@ -80,16 +89,16 @@ impl Reuse {
                     return Some(Self::IfCurrent(probes));
                 }
                 Check::Current | Check::Changed => return None,
-                Check::Inconclusive if result.is_err() => return None,
-                Check::Inconclusive => probes.load_paths(),
+                Check::Inconclusive => probes.resolve_links(),
             }
         }
-        Some(Self::Unchecked)
+        result.is_ok().then_some(Self::Unchecked)
     }
 
-    pub(super) fn is_allowed(&self) -> bool {
+    /// Whether a request may use the lookup. `is_sent` selects the siblings that it may get.
+    pub(super) fn is_allowed(&self, is_sent: impl Fn(Encoding) -> bool) -> bool {
         match self {
-            Self::IfCurrent(probes) => probes.are_current(),
+            Self::IfCurrent(probes) => probes.are_current(is_sent),
             Self::Unchecked => true,
         }
     }
@@ -101,23 +110,27 @@ impl Reuse {
 }
 
 impl Probes {
-    /// The probes of a file and its precompressed siblings.
+    /// The probes of a file, its precompressed siblings, and the index files that would take its place.
     pub(super) fn of_asset(root: &Root, name: &[u8], asset: &Asset) -> Self {
         let mut original = root.path_of(name);
+        let mut probes = Vec::with_capacity(1 + asset.encoded.len());
+
+        let indexes = root.indexes_before(asset);
+        probes.extend(indexes.map(|index| Probe::new(original.join(index), Expected::NoIndex)));
         original.extend(&asset.index);
 
-        let mut probes = Vec::with_capacity(1 + asset.encoded.len());
         for sibling in &asset.encoded {
             let mut path = original.clone().into_os_string();
             path.push(OsStr::from_bytes(sibling.encoding.map(extension).unwrap_or_default()));
-            probes
-                .push(Probe { path: path.into(), expected: Expected::Unchanged(sibling.version) });
+
+            let expected = Expected::Unchanged(sibling.version);
+            probes.push(Probe { path: path.into(), expected, encoding: sibling.encoding });
         }
 
         let version = asset.identity.version;
         let expected =
             if root.is_served { Expected::Unchanged(version) } else { Expected::Inode(version) };
-        probes.push(Probe { path: original, expected });
+        probes.push(Probe::new(original, expected));
 
         Self(probes)
     }
@@ -127,7 +140,7 @@ impl Probes {
     fn with_real_root(mut self, root: &Root, asset: &Asset) -> Option<Self> {
         if let Some(real_root) = &asset.real_root {
             let version = Version::of(&fs::metadata(real_root).ok()?);
-            self.0.push(Probe { path: root.path_of(b""), expected: Expected::Inode(version) });
+            self.0.push(Probe::new(root.path_of(b""), Expected::Inode(version)));
         }
         Some(self)
     }
@@ -143,19 +156,23 @@ impl Probes {
             Lookup::Hidden => Expected::Inode(Version::of(&fs::metadata(&path).ok()?)),
             Lookup::Directory => {
                 let indexes = root.index.iter().map(|index| path.join(index));
-                probes.extend(indexes.map(|path| Probe { path, expected: Expected::Absent }));
+                probes.extend(indexes.map(|path| Probe::new(path, Expected::Absent)));
                 Expected::Directory
             }
             Lookup::File(_) | Lookup::Failed(_) => return None,
         };
 
-        probes.push(Probe { path, expected });
+        probes.push(Probe::new(path, expected));
         Some(Self(probes))
     }
 
-    pub(super) fn are_current(&self) -> bool {
-        base::spend(PROBE_NS * self.0.len() as u64);
-        self.check() == Check::Current
+    pub(super) fn are_current(&self, is_sent: impl Fn(Encoding) -> bool) -> bool {
+        let mut probes = self.0.iter().filter(|probe| probe.encoding.is_none_or(&is_sent));
+
+        probes.all(|probe| {
+            base::spend(PROBE_NS);
+            probe.check() == Check::Current
+        })
     }
 
     fn check(&self) -> Check {
@@ -171,33 +188,64 @@ impl Probes {
         })
     }
 
-    /// Brings the paths into the kernel's cache, also those that have just been removed. It blocks.
-    fn load_paths(&self) {
-        for probe in &self.0 {
-            let _ = fs::metadata(&probe.path);
+    /// Gives each symbolic link a probe of its own, and brings all paths into the kernel's cache. It
+    /// blocks.
+    ///
+    /// `RESOLVE_CACHED` follows no link whose access time is due for an update, which on a read-only
+    /// mount it always is.
+    fn resolve_links(&mut self) {
+        let mut links: Vec<Probe> = Vec::new();
+
+        for probe in self.0.iter_mut().filter(|it| !matches!(it.expected, Expected::Link(_))) {
+            for link in std::iter::from_fn(|| probe.resolve_first_link()).take(MAX_LINKS) {
+                if links.iter().all(|known| known.path != link.path) {
+                    links.push(link);
+                }
+            }
         }
+        self.0.append(&mut links);
     }
 }
 
 impl Probe {
+    fn new(path: PathBuf, expected: Expected) -> Self {
+        Self { path, expected, encoding: None }
+    }
+
+    /// Replaces the first symbolic link in the path by its target, and returns the link's probe.
+    fn resolve_first_link(&mut self) -> Option<Self> {
+        let ancestors: Vec<_> = self.path.ancestors().collect();
+        let link = ancestors.into_iter().rev().find_map(|path| {
+            let metadata = fs::symlink_metadata(path).ok().filter(Metadata::is_symlink)?;
+            Some(Self::new(path.into(), Expected::Link(Version::of(&metadata))))
+        })?;
+
+        let mut resolved = link.path.parent()?.join(fs::read_link(&link.path).ok()?);
+        resolved.extend(self.path.strip_prefix(&link.path).ok()?);
+        self.path = resolved;
+        Some(link)
+    }
+
     fn check(&self) -> Check {
-        let holds = match (resolve_cached(&self.path), self.expected) {
-            (Ok(now), Expected::Unchanged(version)) => now == version,
+        let holds = match (self.resolve_cached(), self.expected) {
+            (Ok(now), Expected::Unchanged(version) | Expected::Link(version)) => now == version,
             (Ok(now), Expected::Inode(version)) => now.is_same_inode(version),
-            (Ok(now), Expected::Directory) => now.is_directory,
+            (Ok(now), Expected::Directory | Expected::NoIndex) => now.is_directory,
             (Ok(_), Expected::Absent) => false,
+            (Err(_), Expected::NoIndex) => true,
             (Err(Errno::NOENT | Errno::NOTDIR), expected) => matches!(expected, Expected::Absent),
             (Err(_), _) => return Check::Inconclusive,
         };
 
         if holds { Check::Current } else { Check::Changed }
     }
-}
 
-/// The version of the file to which a path leads. `O_PATH` opens no device, and asks no file server.
-fn resolve_cached(path: &Path) -> Result<Version, Errno> {
-    let flags = OFlags::PATH | OFlags::CLOEXEC;
-    let file = openat2(CWD, path, flags, Mode::empty(), ResolveFlags::CACHED)?;
+    /// The version of the file to which the path leads. `O_PATH` opens no device, and asks no file
+    /// server.
+    fn resolve_cached(&self) -> Result<Version, Errno> {
+        let mut flags = OFlags::PATH | OFlags::CLOEXEC;
+        flags.set(OFlags::NOFOLLOW, matches!(self.expected, Expected::Link(_)));
 
-    Version::cached(&file)
+        Version::cached(openat2(CWD, &self.path, flags, Mode::empty(), ResolveFlags::CACHED)?)
+    }
 }

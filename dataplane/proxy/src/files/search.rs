@@ -190,12 +190,13 @@ impl<'a> Search<'a> {
             asset.encoded.iter().any(|it| it.encoding == Some(*encoding))
                 || is_absent(Path::new(OsStr::from_bytes(&sibling)))
         });
-        let Some(index) = &asset.index else { return lacks_siblings };
+        if asset.index.is_none() {
+            return lacks_siblings;
+        }
 
-        let mut skipped = root.index.iter().take_while(|name| *name != index);
         lacks_siblings
             && root.index.iter().all(|name| !name.contains('/'))
-            && skipped.all(|name| is_absent(&path.with_file_name(name)))
+            && root.indexes_before(asset).all(|name| is_absent(&path.with_file_name(name)))
     }
 }
 

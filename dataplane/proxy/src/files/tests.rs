@@ -60,7 +60,8 @@ impl Site {
 
     fn requester(&self, index: u32) -> Requester {
         let exchange = ExchangeId { index, generation: 0 };
-        Requester { exchange, now: self.now, follows_response: false }
+        let accepted = AcceptEncoding::parse([&b"*"[..]].into_iter());
+        Requester { exchange, now: self.now, follows_response: false, accepted }
     }
 
     fn look_up_for(&mut self, name: &str, requester: Requester) -> (Lookup, bool) {
@@ -166,7 +167,7 @@ fn a_known_file_shows_each_change() {
 #[test]
 fn the_next_request_sees_each_change() {
     type Change = fn(&Site);
-    let changes: [(&str, Change, &str); 11] = [
+    let changes: [(&str, Change, &str); 12] = [
         ("a", |site| site.write("v1/a", "longer"), "longer gzip"),
         ("a", |site| site.write("v1/a.gz", "other gzip"), "old other gzip"),
         ("a", |site| fs::remove_file(site.dir.join("v1/a.gz")).unwrap(), "old"),
@@ -181,6 +182,7 @@ fn the_next_request_sees_each_change() {
         ("b", |site| site.write("v1/b", "new"), "new"),
         ("b", |site| site.write("v1/b/file", "new"), "Directory"),
         ("empty/", |site| site.write("v1/empty/second", "index"), "index"),
+        ("indexed/", |site| site.write("v1/indexed/first", "first"), "first"),
         ("out", |site| site.link("v1/out", "a"), "old"),
     ];
 
@@ -190,6 +192,7 @@ fn the_next_request_sees_each_change() {
             site.write("v1/a", "old");
             site.write("v1/a.gz", "gzip");
             site.write("v1/empty/file", "");
+            site.write("v1/indexed/second", "second");
             site.write("v2/a", "next");
             site.link("v1/out", "../v2/a");
             site.make_known("a");
@@ -219,6 +222,25 @@ fn an_unchanged_file_is_reused_unless_a_backend_has_responded() {
     site.write("v1/a.gz", "gzip");
     let requester = Requester { follows_response: true, ..site.requester(0) };
     assert_eq!(summary(&site.look_up_for("a", requester).0), "old gzip");
+}
+
+#[test]
+fn a_hit_checks_only_the_sibling_that_it_sends() {
+    let mut site = Site::new("sent-sibling");
+    site.write("v1/a", "old");
+    site.write("v1/a.gz", "gzip");
+    site.make_known("a");
+    site.look_up("a");
+
+    site.write("v1/a.gz", "other gzip");
+    let plain = site.requester(0).accepting(AcceptEncoding::default());
+    let (lookup, is_immediate) = site.look_up_for("a", plain);
+
+    // A mount anywhere on the machine can spoil a check, which then needs a thread.
+    assert_eq!(summary(&lookup), if is_immediate { "old gzip" } else { "old other gzip" });
+    if site.files.known.is_supported() {
+        assert_eq!(summary(&site.look_up("a").0), "old other gzip");
+    }
 }
 
 #[test]

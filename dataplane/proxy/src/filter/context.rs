@@ -72,6 +72,7 @@ pub(crate) struct FilterState {
     /// An alternative path of the file that StaticFiles is about to serve, such as the path of a
     /// directory's index file.
     pub(crate) file_path: Vec<u8>,
+    pub(crate) sibling: static_files::Sibling,
     /// Whether dry runs must pass before a file is served, even if it has no alternative path.
     pub(crate) has_pending_dry_runs: bool,
     pub(crate) reroute: reroute::State,
@@ -124,6 +125,7 @@ impl FilterState {
             cache,
             files,
             file_path: _,
+            sibling,
             has_pending_dry_runs,
             reroute,
             fastcgi,
@@ -133,6 +135,8 @@ impl FilterState {
             scripts,
         } = self;
         *has_pending_dry_runs = false;
+        sibling.path.clear();
+        sibling.is_closed = false;
         scripts.reset();
         request.clear();
         response.clear();

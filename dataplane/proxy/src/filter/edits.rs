@@ -42,6 +42,8 @@ pub(crate) struct RequestEdits {
     /// The fixed text of the rewrite that has just built `target`, such as `/.html` for
     /// `${path}.html`. Empty if it is not known.
     pub(crate) fixed_path: Vec<u8>,
+    /// The fixed text of the queries that rewrites have built, such as `a=1&b=` for `a=1&b=$1`.
+    pub(crate) fixed_query: Vec<u8>,
 }
 
 /// Appends a header line.
@@ -192,7 +194,13 @@ impl RequestEdits {
     /// Whether the backend does not get the client's header with this name. A header that a filter
     /// sets or removes takes its twins along: CGI-style backends read `X_User` as `X-User`. A name with
     /// an underscore is itself a twin, and removes no other header.
+    #[inline]
     pub(crate) fn removes_header(&self, name: &[u8]) -> bool {
+        self.drops_underscores && name.contains(&b'_')
+            || self.headers.has_removals() && self.removes_name_or_twin(name)
+    }
+
+    fn removes_name_or_twin(&self, name: &[u8]) -> bool {
         let is_removed = |removed: &[u8]| {
             is_same_name(removed, name)
                 && (removed.eq_ignore_ascii_case(name)
@@ -200,8 +208,7 @@ impl RequestEdits {
                         && !str::from_utf8(name).is_ok_and(is_framing_header))
         };
 
-        self.drops_underscores && name.contains(&b'_')
-            || self.headers.removed_names().any(is_removed)
+        self.headers.removed_names().any(is_removed)
     }
 
     /// Excludes the client's headers that filters have set or removed from forwarding.
@@ -225,6 +232,7 @@ impl RequestEdits {
         self.added_query.clear();
         self.is_literal_path = false;
         self.fixed_path.clear();
+        self.fixed_query.clear();
     }
 
     /// Records the template from which a filter has built the path in `target`.
@@ -232,6 +240,26 @@ impl RequestEdits {
         self.is_literal_path = template.is_literal();
         self.fixed_path.clear();
         template.write_fixed_path(&mut self.fixed_path);
+
+        let mut texts = template.texts();
+        if let Some((_, start)) = texts.find_map(|text| text.split_once('?')) {
+            self.add_fixed_query(start);
+            self.fixed_query.extend(texts.flat_map(str::bytes));
+        }
+    }
+
+    /// Records the template from which a filter has built parameters of the query in `target`.
+    pub(super) fn add_query_template(&mut self, template: &Template) {
+        self.add_fixed_query("");
+        self.fixed_query.extend(template.texts().flat_map(str::bytes));
+    }
+
+    /// Begins further parameters in `fixed_query` with `text`.
+    pub(super) fn add_fixed_query(&mut self, text: &str) {
+        if !self.fixed_query.is_empty() {
+            self.fixed_query.push(b'&');
+        }
+        self.fixed_query.extend_from_slice(text.as_bytes());
     }
 }
 

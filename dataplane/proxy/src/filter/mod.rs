@@ -93,9 +93,8 @@ pub(super) enum Verdict {
     /// The filter has rewritten the path. The request continues only if the policies also
     /// allow the new path.
     CheckPath,
-    /// Checks the AccessPolicies for a static file's alternative path ([`FilterState::file_path`]),
-    /// such as that of an index file, and makes the pending dry runs. If all pass, the filter is called
-    /// again.
+    /// Checks the AccessPolicies for a static file's alternative paths ([`FilterState::file_path`] and
+    /// [`FilterState::sibling`]), and makes the pending dry runs. If all pass, the filter is called again.
     CheckFile,
     /// Routes the request again, with the path and query of the backend's view, and to the rule
     /// that [`FilterState::reroute`] names.
@@ -172,6 +171,29 @@ impl Filter {
     /// Whether [`Self::prepare`] or [`Self::on_request`] may do anything.
     fn has_request_hooks(&self) -> bool {
         !matches!(self, Self::Cache(_) | Self::ErrorPages(_))
+    }
+
+    /// Whether the filter may end a request or hand it on. Without any such filter, no path is scanned
+    /// for its readings. A new filter counts until it is listed here.
+    fn may_refuse(&self) -> bool {
+        match self {
+            Self::Cache(_)
+            | Self::Compression(_)
+            | Self::DropUnderscores
+            | Self::ErrorPages(_)
+            | Self::ErrorRoutes(_)
+            | Self::Fault(_)
+            | Self::HeaderRules(_)
+            | Self::Mirror(_)
+            | Self::RequestHeaders(_)
+            | Self::ResponseHeaders(_)
+            | Self::UrlRewrite(_) => false,
+            // A template of `Host` fails for a caller without an identity.
+            Self::HeaderTemplate(it) => {
+                it.0.request.iter().any(|(name, _)| name.eq_ignore_ascii_case("host"))
+            }
+            _ => true,
+        }
     }
 
     /// Saves the request details that the response hooks need. Also runs for requests that a policy

@@ -10,6 +10,7 @@ use routing::config::access::Access;
 use routing::config::declaration::{Action, Order};
 use routing::config::extension_filters::{FileAccess, RequestOptions};
 use routing::config::filters::{self as config, Filters, RuleRetry};
+use routing::config::reroute_filters::Visibility;
 use routing::config::template::Variable;
 use routing::config::{BackendId, RuleView};
 
@@ -43,6 +44,8 @@ pub(crate) struct FilterPlan {
     pub(crate) has_filters: bool,
     /// Whether any of these filters has a request hook. Otherwise no context is built for them.
     pub(crate) has_request_hooks: bool,
+    /// Whether any of these filters may end a request or hand it on.
+    pub(crate) may_refuse: bool,
     /// Whether the rule or one of its backends has a Cache filter.
     pub(crate) has_cache: bool,
     /// Whether a filter or a backend of the rule may route its requests again.
@@ -196,6 +199,7 @@ impl FilterPlan {
             key: RuleKey::of(inputs.rule),
             access,
             has_request_hooks: false,
+            may_refuse: false,
             derives_paths: false,
             filters_before_caller: 0,
             has_cache,
@@ -220,11 +224,12 @@ impl FilterPlan {
             backends,
         };
         let has_request_hooks = plan.all_filters().any(Filter::has_request_hooks);
+        let may_refuse = plan.all_filters().any(Filter::may_refuse);
         let derives_paths = plan.all_filters().any(Filter::derives_path);
         let last = plan.filters.iter().rposition(Filter::may_reroute);
         let filters_before_caller =
             last.filter(|_| plan.auth.policies.is_empty()).map_or(0, |position| position + 1);
-        Self { has_request_hooks, derives_paths, filters_before_caller, ..plan }
+        Self { has_request_hooks, may_refuse, derives_paths, filters_before_caller, ..plan }
     }
 
     /// Whether the backend must be chosen before the filters run.
@@ -299,6 +304,13 @@ impl FilterPlan {
 
     pub(crate) fn serves_files(&self) -> bool {
         self.all_filters().any(|filter| matches!(filter, Filter::StaticFiles(_)))
+    }
+
+    /// Whether the rule has an AccessPolicy or an AuthPolicy, or is internal.
+    pub(crate) fn has_policies(&self) -> bool {
+        !self.access.is_empty()
+            || !self.auth.policies.is_empty()
+            || self.options.visibility == Visibility::Internal
     }
 
     /// Whether a request that reaches `filter` is delivered, unless its file is missing.

@@ -106,6 +106,7 @@ fn reroute(
     if let Some(path) = &target.path {
         cx.state.request.target.clone_from(text);
         cx.state.request.set_path_template(path);
+        target.query.iter().for_each(|query| cx.state.request.add_query_template(query));
     }
     cx.state.reroute.builds_query = target.builds_query();
     cx.state.reroute.rule.extend_from_slice(target.rule.as_deref().unwrap_or_default().as_bytes());

@@ -120,6 +120,7 @@ impl RegexRewrite {
         let Some(status) = config.redirect else {
             let replaces_whole_path = matched.len() == path.len();
             cx.state.request.set_path_template(&config.replacement);
+            config.query.iter().for_each(|query| cx.state.request.add_query_template(query));
             cx.state.request.is_literal_path &= replaces_whole_path;
             cx.state.request.target.clone_from(target);
             cx.state.request.added_query.extend_from_slice(added_query);

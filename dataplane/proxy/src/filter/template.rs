@@ -207,8 +207,9 @@ impl Writer<'_> {
             }
             Variable::Search => self.search(request.query),
             Variable::PreviousResponse(name) => {
-                let mut lines = request.previous_response.named(name.as_bytes());
-                self.write(lines.next().unwrap_or_default());
+                let value =
+                    request.previous_response.and_then(|it| it.named(name.as_bytes()).next());
+                self.write(value.unwrap_or_default());
             }
             Variable::Var(name) => {
                 if let Some(scripts) = request.scripts {

@@ -18,8 +18,8 @@ use driver::{ConnKey, Driver};
 
 pub(crate) use visit::Visit;
 
-use crate::exchange::ExchangeId;
-use crate::{Capacity, Context, HttpProxy, h3};
+use crate::exchange::{ExchangeId, Wakeup};
+use crate::{Capacity, Context, HttpProxy, h3, resuming};
 
 /// Most light work that lengthens the quota. More is usually preemption.
 const MAX_LIGHT_WORK: Nanos = Nanos(3 * Nanos::MILLISECOND.0);
@@ -111,10 +111,10 @@ impl HttpProxy {
     }
 
     #[inline]
-    fn has_heavy_work(&self) -> bool {
+    pub(crate) fn has_heavy_work(&self) -> bool {
         !self.heavy.is_empty()
             || self.streams.has_ready()
-            || self.paused_scripts() > 0
+            || self.filters.paused_scripts() > 0
             || self.h3.waiting_clients() > 0
     }
 
@@ -157,7 +157,7 @@ impl HttpProxy {
             Lane::Connections => self.heavy.tasks.len(),
             Lane::Bodies => self.streams.queue.ready_len(),
             Lane::Encoders => self.streams.queue.encoding_len(),
-            Lane::Scripts => self.paused_scripts(),
+            Lane::Scripts => self.filters.paused_scripts(),
             Lane::Handshakes => self.h3.waiting_clients(),
         }
     }
@@ -186,7 +186,11 @@ impl HttpProxy {
                     self.advance_encoder(cx, id);
                 }
             }
-            Lane::Scripts => self.continue_paused_script(cx),
+            Lane::Scripts => {
+                if let Some(id) = self.filters.next_paused_script() {
+                    resuming::wake(self, cx, id, Wakeup::Script);
+                }
+            }
             Lane::Handshakes => {
                 if let Some(key) = h3::Acceptor::of(self).accept_next(cx, capacity) {
                     h3::Clients::of(self).serve_one(cx, key);

@@ -21,6 +21,7 @@ use crate::phases::{Incoming, Routed};
 use crate::reroute::Trail;
 use crate::rule_phases::{PhaseContext, Stage};
 use crate::state::Scratch;
+use crate::views::RequestTarget;
 
 const LOG_TARGET: &str = "dataplane::proxy::access";
 
@@ -67,7 +68,7 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
             let unmatched = paths.trail.filter(|trail| trail.has_unmatched_path());
             if let Some(trail) = unmatched.filter(|_| stage == Stage::All) {
                 enforcer.may_be_internal = trail.is_path_literal();
-                paths.of_rewritten_path(routed.path, alias, |path| enforcer.enforce(path))?;
+                paths.of_rewritten_path(routed.target(), alias, |path| enforcer.enforce(path))?;
             }
             Ok(())
         })
@@ -75,11 +76,11 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
 
     /// Checks the AccessPolicies for the path in the backend's view. Rejects the request if the
     /// client could not have requested that path from the backend directly.
-    pub(crate) fn check_rewrite(self, path: &[u8]) -> Result<(), ProxyError> {
+    pub(crate) fn check_rewrite(self, target: RequestTarget<'_>) -> Result<(), ProxyError> {
         self.judge_built_path(|paths, alias, enforcer| {
             let filters = enforcer.exchange.routing.filters.as_ref();
             enforcer.may_be_internal = filters.is_some_and(|it| it.state.request.is_literal_path);
-            paths.of_rewritten_path(path, alias, |path| enforcer.enforce(path))
+            paths.of_rewritten_path(target, alias, |path| enforcer.enforce(path))
         })
     }
 
@@ -94,6 +95,19 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
                 enforcer.enforce(JudgedPath { is_derived: is_rewritten, ..judged })
             })
         })
+    }
+
+    /// Whether the policies allow the `path` of a precompressed sibling. A denial is not the request's.
+    pub(crate) fn allows_sibling(self, path: &[u8]) -> bool {
+        let verdict = self.judge_built_path(|paths, alias, enforcer| {
+            enforcer.may_be_internal = true;
+            let verdict =
+                paths.of_other_path(path, Scope::NamingPath, alias, |it| enforcer.enforce(it));
+
+            enforcer.exchange.record.denied_by = None;
+            verdict
+        });
+        verdict.is_ok()
     }
 
     /// Rejects a request if a policy denies the `path` by which a FastCGI application routes it.

@@ -94,6 +94,13 @@ impl Destinations {
     pub(crate) fn has_handoffs(&self) -> bool {
         !self.named_keys.is_empty() || !self.paths.is_empty() || self.key_prefix.is_some()
     }
+
+    /// Whether the rule hands requests to the same places as `other`.
+    pub(crate) fn has_handoffs_of(&self, other: &Self) -> bool {
+        self.named_keys == other.named_keys
+            && self.paths == other.paths
+            && self.key_prefix == other.key_prefix
+    }
 }
 
 impl FileRoot {
@@ -171,7 +178,7 @@ impl PathMatcher<'_> {
             if let Some(overlap) = search.visit(rule) {
                 return overlap;
             }
-            next = self.find_among(path, &|rule| !search.has_visited(rule));
+            next = self.find_among(path, &|rule| !search.has_visited(rule)).map(|it| it.rule);
         }
 
         // A request that gets another host leaves the site of `other`.

@@ -11,13 +11,15 @@ use routing::config::RuleId;
 use routing::config::access::Access;
 use routing::config::reroute_filters::Visibility;
 use routing::route::aliases::{Alias, escaped};
+use routing::route::escaped_paths::escape_where;
 
 use super::destinations::Overlap;
 use crate::auth::AuthPlan;
 use crate::error::ProxyError;
 use crate::filter::RequestScripts;
-use crate::path_readings::{ALWAYS_ESCAPED, PathMatcher};
+use crate::path_readings::{ALWAYS_ESCAPED, PathMatcher, Spelling};
 use crate::reroute::Trail;
+use crate::views::RequestTarget;
 
 /// Selects which of a rule's AccessPolicies are checked for a path.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -32,7 +34,7 @@ pub(crate) enum Scope {
 #[derive(Clone, Copy)]
 pub(crate) struct JudgedPath<'p> {
     pub(crate) rule: RuleId,
-    pub(super) scope: Scope,
+    pub(crate) scope: Scope,
     pub(crate) path: &'p [u8],
     /// The path of which `path` is an alias, or else the same.
     pub(crate) original: &'p [u8],
@@ -42,22 +44,12 @@ pub(crate) struct JudgedPath<'p> {
 }
 
 /// A request with its rule.
+#[derive(Clone, Copy)]
 pub(crate) struct JudgedPaths<'a> {
     pub(crate) matcher: PathMatcher<'a>,
     pub(crate) rule: RuleId,
     /// The request's way so far, if it has left its first rule.
     pub(crate) trail: Option<&'a Trail>,
-}
-
-/// A path, and all others to which a backend may resolve it.
-pub(crate) fn readings_of(path: &[u8]) -> Vec<Vec<u8>> {
-    let mut readings = vec![path.to_vec()];
-    for reading in Alias::of(path) {
-        let mut alias = Vec::new();
-        reading.write(path, &mut alias);
-        readings.push(alias);
-    }
-    readings
 }
 
 impl JudgedPath<'_> {
@@ -86,10 +78,17 @@ impl JudgedPaths<'_> {
         let sent = JudgedPath { rule, scope, path: original, original, is_derived: false };
         check(sent)?;
 
-        self.matcher.try_readings(original, alias, |path| {
-            check(JudgedPath { path, ..sent })?;
+        self.matcher.try_readings(original, alias, |path, spelling| {
+            let other = self.matcher.rule_of(path).filter(|other| *other != rule);
+            if spelling == Spelling::WithoutLastSlash {
+                return match other.filter(|other| self.is_protected_by(*other, path)) {
+                    Some(rule) => check(JudgedPath { rule, path, is_derived: true, ..sent }),
+                    None => Ok(()),
+                };
+            }
 
-            match self.matcher.rule_of(path).filter(|other| *other != rule) {
+            check(JudgedPath { path, ..sent })?;
+            match other {
                 // The readings were judged before the request was handed to a named rule.
                 Some(rule) => check(JudgedPath { rule, path, is_derived: self.is_named(), ..sent }),
                 None => Ok(()),
@@ -123,17 +122,20 @@ impl JudgedPaths<'_> {
             }
         };
         check_rules(original)?;
-        self.matcher.try_readings(original, alias, check_rules)
+        self.matcher.try_readings(original, alias, |path, _| check_rules(path))
     }
 
-    /// Checks the result of a rewrite.
+    /// Checks the result of a rewrite, whose query can select another rule, too.
     pub(crate) fn of_rewritten_path(
         &self,
-        path: &[u8],
+        target: RequestTarget<'_>,
         alias: &mut Vec<u8>,
         check: impl FnMut(JudgedPath<'_>) -> Result<(), ProxyError>,
     ) -> Result<(), ProxyError> {
-        self.of_other_path(path, Scope::All, alias, check)
+        let mut rewritten = *self;
+        rewritten.matcher.request.query = target.query.unwrap_or_default();
+
+        rewritten.of_other_path(target.path, Scope::All, alias, check)
     }
 
     /// Checks the path by which a FastCGI application routes the request. A rule that routes requests
@@ -165,7 +167,7 @@ impl JudgedPaths<'_> {
         };
 
         check_rules(original)?;
-        self.matcher.try_readings(original, alias, check_rules)
+        self.matcher.try_readings(original, alias, |path, _| check_rules(path))
     }
 
     /// Whether a path belongs to an internal rule, and is hidden from the request.
@@ -259,15 +261,7 @@ pub(super) fn for_script<'a>(reading: &'a [u8], sent: &[u8]) -> Cow<'a, [u8]> {
         return reading.into();
     }
 
-    let mut path = Vec::new();
-    for &byte in reading {
-        if is_escaped[usize::from(byte)] {
-            path.extend_from_slice(format!("%{byte:02X}").as_bytes());
-        } else {
-            path.push(byte);
-        }
-    }
-    path.into()
+    escape_where(reading, |byte| is_escaped[usize::from(byte)]).into()
 }
 
 /// Decodes the percent-escapes of unreserved characters and keeps dot segments, as some backends

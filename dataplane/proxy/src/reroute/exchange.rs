@@ -26,8 +26,9 @@ impl Exchange {
 
     /// The header lines of the latest backend response that has routed the request again.
     #[inline]
-    pub(crate) fn previous_response(&self) -> Lines<'_> {
-        Lines(self.routing.reroute.as_ref().map_or(b"", |state| &state.previous_response))
+    pub(crate) fn previous_response(&self) -> Option<Lines<'_>> {
+        let state = self.routing.reroute.as_ref().filter(|state| state.has_backend_response)?;
+        Some(Lines(&state.previous_response))
     }
 
     /// The status of the backend's response, even if an error route has replaced it.

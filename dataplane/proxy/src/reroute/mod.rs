@@ -61,6 +61,8 @@ pub(super) struct Rerouting {
     headers: Vec<u8>,
     /// The header lines of the latest backend response that has routed the request again.
     previous_response: Vec<u8>,
+    /// Whether any backend response has routed the request again, even if its headers are gone.
+    has_backend_response: bool,
     /// The status of the latest attempt, which is not always the one that the client gets.
     backend_status: Option<u16>,
     /// Whether the policies of the current rule have admitted the request. Any error before that, such

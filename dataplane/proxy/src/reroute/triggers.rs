@@ -223,6 +223,7 @@ impl Rerouting {
 
     /// Keeps the headers of a backend's response for `${previousResponse:NAME}`.
     fn record_response(&mut self, fields: &Fields, bytes: &[u8]) {
+        self.has_backend_response = true;
         self.previous_response.clear();
         for field in fields.iter() {
             let (name, value) = (field.name.of(bytes), field.value.of(bytes));

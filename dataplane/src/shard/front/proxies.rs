@@ -204,11 +204,7 @@ impl Proxies {
     pub(super) fn is_http_due(&self, now: Now) -> bool {
         let http = self.http.get();
 
-        self.http.is_due(now)
-            || http.has_file_completions()
-            || http.has_task_outcomes()
-            || http.cache.has_new_purge()
-            || http.has_verified_credentials()
+        self.http.is_due(now) || http.has_thread_results() || http.cache.has_new_purge()
     }
 
     /// Begins the requests of a group of Lua filters. Returns whether further input waits.

@@ -162,8 +162,7 @@ impl Template {
         out.push(b'/');
 
         let mut has_text = false;
-        for part in &self.0 {
-            let Part::Text(text) = part else { continue };
+        for text in self.texts() {
             let path = text.split('?').next().unwrap_or_default();
 
             match path.strip_prefix('/').filter(|_| out.ends_with(b"/")) {
@@ -180,6 +179,14 @@ impl Template {
                 break;
             }
         }
+    }
+
+    /// The fixed texts between the template's variables and groups.
+    pub fn texts(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().filter_map(|part| match part {
+            Part::Text(text) => Some(&**text),
+            Part::Variable(_) | Part::Group(_) => None,
+        })
     }
 
     /// The attributes of the request that the template reads.

@@ -168,8 +168,8 @@ pub fn find_among<H: Headers + ?Sized>(
     request: &Request<'_>,
     headers: &H,
     accepts: &dyn Fn(RuleId) -> bool,
-) -> Option<RuleId> {
-    search::find(config, patterns, port, request, headers, &accepts).ok().map(|found| found.rule)
+) -> Option<RouteMatch> {
+    search::find(config, patterns, port, request, headers, &accepts).ok()
 }
 
 /// Finds the named rule with this [key](crate::config::reroute_filters::write_rule_key) among the

@@ -4,7 +4,9 @@
 //! oracle, and not the status or what a filter declares.
 
 mod examples;
+mod files;
 mod generated;
+mod matches;
 mod ordinary;
 mod warnings;
 

@@ -18,9 +18,9 @@ const FILE_PATHS: [&str; 7] = [
 ];
 
 /// A site's name and rules, and its requests, each with the path that is delivered or else the status.
-type Case = (&'static str, Vec<String>, &'static [(&'static str, &'static str)]);
+pub(super) type Case = (&'static str, Vec<String>, &'static [(&'static str, &'static str)]);
 
-fn check(cases: &[Case], more: &[String]) {
+pub(super) fn check(cases: &[Case], more: &[String]) {
     let routes = cases.iter().map(|(name, rules, _)| route(name, rules));
     let documents: Vec<_> = routes.chain(more.iter().cloned()).chain([KEYS.into()]).collect();
     let stage = Stage::new(&FILE_PATHS);
@@ -241,7 +241,7 @@ fn a_reading_changes_no_ordinary_request() {
     let app = || named_rule("app", &[], "$APP");
     let all = || rule("/", &[], "$APP");
 
-    let cases: [Case; 10] = [
+    let cases: [Case; 11] = [
         (
             "rest-of-rule",
             vec![rule("/pkg", &[packages, NOT_FOUND], ""), app()],
@@ -282,6 +282,15 @@ fn a_reading_changes_no_ordinary_request() {
             &[("/cart.html;s=1", "/cart.html;s=1")],
         ),
         (
+            "behind-files",
+            vec![
+                rule("/@corp", &[files_or_app, FILES], ""),
+                rule("/", &[files_or_app, FILES], ""),
+                app(),
+            ],
+            &[("/@corp%2Fpkg", "/@corp%2Fpkg"), ("/@corp%2fa%7Eb", "/@corp%2Fa~b")],
+        ),
+        (
             "public",
             vec![rule("/public", &[TO_APP], ""), rule_with("name: guarded", &[], "$APP"), app()],
             &[("/public;a/x", "401"), ("/public;a/x X-API-Key: key-of-ann", "/public;a/x")],
@@ -303,7 +312,9 @@ fn redirects_and_headers_keep_the_client_s_text() {
     let rules = [
         rule("/@corp", &[to_other], ""),
         rule("/old", &[&redirect("^/old", "/new")], ""),
+        rule("/search", &[&redirect("^/search/(.*)", "/find?text=$1")], ""),
         rule("/twin", &[no_twin], "$APP"),
+        rule("/script", &[&lua("req.remove_header('X_Key')")], "$APP"),
         rule("/", &[], "$APP"),
     ];
     let stage = Stage::new(&[]);
@@ -312,6 +323,8 @@ fn redirects_and_headers_keep_the_client_s_text() {
     for (target, location) in [
         ("//old", "/new"),
         ("//old/a%2Fb?q", "/new/a%2Fb?q"),
+        ("//old/about/a;s=1", "/new/about/a;s=1"),
+        ("//search/a%2Fb;c", "/find?text=a%2Fb%3Bc"),
         ("/@corp%2Fpkg", "https://b.test/@corp%2Fpkg"),
     ] {
         assert_eq!(sites.get("site", target, "").field("location"), Some(location), "{target}");
@@ -319,6 +332,9 @@ fn redirects_and_headers_keep_the_client_s_text() {
 
     let response = sites.get("site", "/twin", "X-Key: real\r\nX_Key: forged\r\n");
     assert_eq!(response.text(), "delivered /twin with real");
+
+    let response = sites.get("site", "/script", "X-Key: forged\r\nX_Key: forged\r\n");
+    assert_eq!(response.text(), "delivered /script");
 }
 
 #[test]

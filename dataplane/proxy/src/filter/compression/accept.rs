@@ -5,13 +5,13 @@ use routing::config::extension_filters::Encoding;
 use crate::filter::context::list_members;
 
 /// The client's weight of each [`Encoding`], in thousandths.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::filter) struct AcceptEncoding([u16; Encoding::ALL.len()]);
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct AcceptEncoding([u16; Encoding::ALL.len()]);
 
 impl AcceptEncoding {
     /// Parses the values of `Accept-Encoding`. Without the header, no encoding is accepted, since
     /// clients that omit it rarely decode any.
-    pub(in crate::filter) fn parse<'a>(values: impl Iterator<Item = &'a [u8]>) -> Self {
+    pub(crate) fn parse<'a>(values: impl Iterator<Item = &'a [u8]>) -> Self {
         let (mut named, mut others, mut identity) = ([None; Encoding::ALL.len()], 0, 0);
         for member in list_members(values) {
             let mut parts = member.split(|byte| *byte == b';').map(<[u8]>::trim_ascii);
@@ -31,10 +31,7 @@ impl AcceptEncoding {
 
     /// Returns the encoding in `offered` with the highest q-value in `Accept-Encoding`. On a tie,
     /// the first wins.
-    pub(in crate::filter) fn best(
-        self,
-        offered: impl Iterator<Item = Encoding>,
-    ) -> Option<Encoding> {
+    pub(crate) fn best(self, offered: impl Iterator<Item = Encoding>) -> Option<Encoding> {
         let weight = |encoding: &Encoding| self.0[*encoding as usize];
         offered.filter(|it| weight(it) > 0).min_by_key(|it| std::cmp::Reverse(weight(it)))
     }

@@ -50,7 +50,8 @@ pub(crate) struct Encoder {
 enum Codec {
     Zstd(CCtx<'static>),
     Brotli(Box<BrotliEncoderStateStruct<MeteredAllocator>>),
-    Gzip(Box<Deflate>),
+    /// Created by the first step, so that clearing its tables counts against the quota.
+    Gzip(Option<Box<Deflate>>),
 }
 
 /// The result of one call into a compression library.
@@ -174,13 +175,7 @@ impl Encoder {
                 (state.params.quality, state.params.lgwin) = (BROTLI_QUALITY, BROTLI_WINDOW_BITS);
                 Codec::Brotli(state)
             }
-            Encoding::Gzip => {
-                let config = DeflateConfig {
-                    window_bits: GZIP_WINDOW_BITS,
-                    ..DeflateConfig::new(GZIP_LEVEL)
-                };
-                Codec::Gzip(Box::new(Deflate::new_with_config(config)))
-            }
+            Encoding::Gzip => Codec::Gzip(None),
         };
         Some(Self { codec, unflushed_bytes: 0, is_unused: true })
     }
@@ -212,7 +207,7 @@ impl Encoder {
             Codec::Zstd(context) => context.reset(ResetDirective::SessionOnly).is_ok(),
             Codec::Brotli(_) => false,
             Codec::Gzip(deflate) => {
-                deflate.reset();
+                deflate.iter_mut().for_each(|deflate| deflate.reset());
                 true
             }
         }
@@ -292,6 +287,13 @@ impl Codec {
                 (is_ok && is_within_bound).then_some(Progress { consumed, produced, is_done })
             }
             Self::Gzip(deflate) => {
+                let deflate = deflate.get_or_insert_with(|| {
+                    let config = DeflateConfig {
+                        window_bits: GZIP_WINDOW_BITS,
+                        ..DeflateConfig::new(GZIP_LEVEL)
+                    };
+                    Box::new(Deflate::new_with_config(config))
+                });
                 let mode = match flush {
                     Flush::No => DeflateFlush::NoFlush,
                     Flush::Sync => DeflateFlush::SyncFlush,

@@ -6,7 +6,7 @@ mod metered;
 
 use routing::config::extension_filters::{self as config, Encoding};
 
-pub(super) use accept::AcceptEncoding;
+pub(crate) use accept::AcceptEncoding;
 pub(crate) use encoder::{Encoder, EncoderPool};
 
 use http_codec::{Method, Version};

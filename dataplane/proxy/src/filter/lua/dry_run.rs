@@ -4,12 +4,12 @@
 //! A script that has run for the request is only run again if its result can differ.
 
 use std::fmt;
+use std::task::Poll;
 
 use base::time::Nanos;
 
 use super::Lua;
 use super::edits::{RunStart, ScriptEdits};
-use super::execution::{Allowance, Step};
 use super::replay::{CallLog, CommandMatch};
 use super::state::{RequestScripts, Run};
 use super::trial::{TrialError, TrialRun};
@@ -28,6 +28,12 @@ pub(crate) struct DryScripts {
     /// The variables, once they may differ from those of the real request.
     vars: Option<Box<RequestScripts>>,
     waiting: Option<Box<WaitingTrial>>,
+    budget: TrialBudget,
+}
+
+/// The time and the number of trial runs that the dry runs of one delivery share.
+#[derive(Default)]
+struct TrialBudget {
     /// When the first trial run has begun. The timeouts of all trial runs count from then.
     started: Option<Nanos>,
     trials: usize,
@@ -56,6 +62,8 @@ pub(crate) struct ScriptCase<'a> {
     pub(crate) place: ScriptRule,
     /// Whether the script has already changed the path, and must not do so again.
     pub(crate) has_built_path: bool,
+    /// Whether a response below 400 refuses nothing, as for the path without its last slash.
+    pub(crate) may_respond: bool,
 }
 
 /// The result of a script in a dry run.
@@ -75,6 +83,16 @@ pub(crate) enum ScriptEnd {
 impl fmt::Debug for DryScripts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("DryScripts")
+    }
+}
+
+impl TrialBudget {
+    /// Counts a trial run, and returns its deadline. `None` if the budget is used up.
+    fn take(&mut self, timeout: Nanos, now: Nanos) -> Option<Nanos> {
+        let deadline = self.started.get_or_insert(now).after(timeout);
+        self.trials += 1;
+
+        (self.trials <= MAX_TRIALS && now < deadline).then_some(deadline)
     }
 }
 
@@ -113,6 +131,10 @@ impl DryScripts {
             Ok(trial) => trial,
             Err(end) => return end,
         };
+
+        if let Some(status @ ..400) = trial.edits.response_status().filter(|_| case.may_respond) {
+            return ScriptEnd::Applied(Verdict::Respond(status, None));
+        }
 
         let is_new_to_request = case.place == ScriptRule::Other
             && !runs.as_ref().is_some_and(|runs| runs.has_left_with(lua));
@@ -157,42 +179,30 @@ impl DryScripts {
         services: &mut Services,
     ) -> Result<TrialRun, ScriptEnd> {
         let lua = case.lua;
-        let id = cx.routed.incoming.id;
         let runtime = services.scripts.as_deref_mut().ok_or(ScriptEnd::Refused)?;
 
         let WaitingTrial { mut trial, deadline } = match self.waiting.take() {
             Some(waiting) => *waiting,
-            None if self.trials == MAX_TRIALS => return Err(ScriptEnd::Unavailable),
             None => {
-                self.trials += 1;
-                let started = *self.started.get_or_insert(cx.now.mono);
+                let deadline = self.budget.take(lua.timeout, cx.now.mono);
+                let deadline = deadline.ok_or(ScriptEnd::Unavailable)?;
 
                 let trial = runtime.begin_trial(lua, self.start(case, real), case.matching());
                 let trial = trial.map_err(|_| ScriptEnd::Unavailable)?;
-                WaitingTrial { trial, deadline: started.after(lua.timeout) }
+                WaitingTrial { trial, deadline }
             }
         };
 
         let empty_log = CallLog::default();
         let log = real.map_or(&empty_log, |run| &run.log);
-        let is_late = cx.now.mono >= deadline;
-        let outcome = if is_late {
-            Err(trial.timeout_error(lua))
-        } else {
-            let allowance = Allowance { may_pause: true, commands: lua.sender(id, deadline) };
-            runtime.resume_trial(cx, &mut trial, lua, case.request, log, allowance)
-        };
-
-        if let Ok(step @ (Step::Paused | Step::AwaitsReply)) = outcome {
-            runtime.paused.extend((step == Step::Paused).then_some(id));
+        let outcome = runtime.poll_trial(cx, &mut trial, lua, case.request, log, deadline);
+        let Poll::Ready(result) = outcome else {
             self.waiting = Some(Box::new(WaitingTrial { trial, deadline }));
             return Err(ScriptEnd::Waits(deadline));
-        }
+        };
 
-        match trial.conclude(lua, log, outcome) {
+        match result {
             Ok(()) => Ok(trial),
-            // A baseline would be late as well, and so exempt the request.
-            Err(_) if is_late => Err(ScriptEnd::Unavailable),
             // A script need not be able to change a path twice.
             Err(TrialError::Failed) if case.has_built_path => Err(ScriptEnd::Undecided),
             Err(TrialError::Failed) => Err(ScriptEnd::Refused),
@@ -250,5 +260,27 @@ impl ScriptCase<'_> {
             Verdict::Fail(_) => ScriptEnd::Refused,
             verdict => ScriptEnd::Applied(verdict),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_dry_runs_of_a_delivery_share_their_deadline_and_their_trials() {
+        let timeout = Nanos(100);
+        let mut scripts = DryScripts::default();
+        let mut take_in_new_walk = |now| {
+            scripts.begin_walk();
+            scripts.budget.take(timeout, Nanos(now))
+        };
+
+        assert_eq!(take_in_new_walk(1_000), Some(Nanos(1_100)));
+        assert_eq!(take_in_new_walk(1_099), Some(Nanos(1_100)));
+        assert_eq!(take_in_new_walk(1_100), None);
+
+        let mut budget = TrialBudget::default();
+        assert_eq!(std::iter::from_fn(|| budget.take(timeout, Nanos(0))).count(), MAX_TRIALS);
     }
 }

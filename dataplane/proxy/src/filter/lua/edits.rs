@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use base::time::Now;
+use http_codec::write::is_same_name;
+use routing::config::is_framing_header;
 use routing::config::template::Variable;
 use routing::identity::Pairs;
 
@@ -116,6 +118,12 @@ impl ScriptEdits {
     pub(super) fn response_headers(&self) -> Option<&[u8]> {
         let Decision::Respond { headers, .. } = &self.decision else { return None };
         Some(headers.added())
+    }
+
+    /// The status of `req.respond`, if the script has called it.
+    pub(super) fn response_status(&self) -> Option<u16> {
+        let Decision::Respond { status, .. } = self.decision else { return None };
+        Some(status)
     }
 
     /// Whether the script lets the request continue with its path.
@@ -366,10 +374,26 @@ impl RequestHost<'_> {
     fn change_header(&mut self, name: &[u8], value: Option<&[u8]>) -> Result<(), CallError> {
         let header = self.edits.budget.header(name, value)?;
         self.edits.headers.change(header);
+        if name.contains(&b'_') {
+            self.remove_twins(name);
+        }
 
         // No value has a line feed.
         self.scripts.extend_cache_key(name, header.value.unwrap_or(b"\n"));
         Ok(())
+    }
+
+    /// Removes the client's `X-User` along with `X_User`. Other filters only do the reverse.
+    fn remove_twins(&mut self, name: &[u8]) {
+        let ClientRequest { fields, bytes, .. } = self.request;
+        let names = fields.iter().map(|field| field.name.of(bytes));
+        let twins = names.filter(|other| is_same_name(other, name));
+
+        for twin in twins.filter_map(|twin| str::from_utf8(twin).ok()) {
+            if !is_framing_header(twin) && !self.edits.headers.removes(twin.as_bytes()) {
+                self.edits.headers.remove_original(twin);
+            }
+        }
     }
 
     fn set_path(&mut self, path: &[u8]) -> Result<(), CallError> {

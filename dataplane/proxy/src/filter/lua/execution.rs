@@ -71,7 +71,8 @@ pub(super) struct Allowance<'a> {
 pub(super) enum Step {
     Done,
     AwaitsReply,
-    Paused,
+    /// The script has used up a time slice, which has lasted this long.
+    Paused(Nanos),
 }
 
 /// A script that has begun. Dropping it ends the script, and returns its interpreter to the pool.
@@ -225,7 +226,7 @@ impl Execution {
     ) -> Result<Step, RunError> {
         let interpreter = self.interpreter.as_deref_mut().ok_or(RunError::NoInterpreter)?;
         let mut visit = Visit::new();
-        let mut slice_end = None;
+        let mut slice_start = quota::now();
 
         loop {
             match interpreter.resume() {
@@ -287,8 +288,8 @@ impl Execution {
                     self.cpu.note_pause();
 
                     let now = quota::now();
-                    let has_time = now < *slice_end.get_or_insert(now.after(TIME_SLICE));
-                    if has_time && !(allowance.may_pause && visit.is_over()) {
+                    let took = now.since(slice_start);
+                    if took < TIME_SLICE && !(allowance.may_pause && visit.is_over()) {
                         continue;
                     }
 
@@ -296,9 +297,9 @@ impl Execution {
                         return Err(RunError::CpuTime);
                     }
                     if allowance.may_pause {
-                        return Ok(Step::Paused);
+                        return Ok(Step::Paused(took));
                     }
-                    slice_end = None;
+                    slice_start = now;
                 }
                 ScriptEvent::Done => return Ok(Step::Done),
                 ScriptEvent::Failed => return Err(RunError::Script(interpreter.failure())),

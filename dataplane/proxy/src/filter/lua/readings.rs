@@ -5,7 +5,6 @@
 
 use std::task::{Poll, ready};
 
-use super::execution::{Allowance, Step};
 use super::replay::CommandMatch;
 use super::runtime::ScriptRuntime;
 use super::state::Run;
@@ -102,32 +101,23 @@ impl ScriptRuntime {
         run: &mut Run,
         reading: Reading,
     ) -> Poll<Result<(), ProxyError>> {
-        let id = cx.routed.incoming.id;
         let lua = &*run.filter;
 
         // A reload may have changed the readings.
         let waiting = run.readings.waiting.take().filter(|waiting| waiting.0 == reading);
-        let is_late = waiting.is_some() && cx.now.mono >= run.deadline;
         let mut trial = match waiting {
             Some(waiting) => waiting.1,
             None => self.begin_trial(lua, run.edits.start.clone(), CommandMatch::Harmless)?,
         };
 
-        let outcome = if is_late {
-            Err(trial.timeout_error(lua))
-        } else {
-            let allowance = Allowance { may_pause: true, commands: lua.sender(id, run.deadline) };
-            let request = reading.apply(cx.client_request());
-            self.resume_trial(cx, &mut trial, lua, request, &run.log, allowance)
-        };
-
-        if let Ok(step @ (Step::Paused | Step::AwaitsReply)) = outcome {
-            self.paused.extend((step == Step::Paused).then_some(id));
+        let request = reading.apply(cx.client_request());
+        let outcome = self.poll_trial(cx, &mut trial, lua, request, &run.log, run.deadline);
+        let Poll::Ready(result) = outcome else {
             run.readings.waiting = Some(Box::new((reading, trial)));
             return Poll::Pending;
-        }
+        };
 
-        trial.conclude(lua, &run.log, outcome).map_err(TrialError::cause)?;
+        result.map_err(TrialError::cause)?;
         if !trial.edits.has_same_course(&run.edits) {
             return Poll::Ready(Err(ProxyError::Denied));
         }

@@ -251,7 +251,7 @@ impl ScriptRuntime {
 
         match execution.resume(&filter.rule, &mut host, allowance, &mut self.text)? {
             Step::Done => return Poll::Ready(Ok(())),
-            Step::Paused => self.paused.push_back(id),
+            Step::Paused(took) => self.paused.push(id, took),
             Step::AwaitsReply => *called_at = Some(cx.now.mono),
         }
         Poll::Pending

@@ -16,11 +16,13 @@ use super::calls::CallError;
 use super::execution::RunError;
 use super::log::LogBudget;
 use super::outage::Outage;
+use super::slices::SliceQueue;
 use crate::error::{ErrorCounts, ProxyError};
 use crate::exchange::{ExchangeId, Wait, Wakeup};
+use crate::filtering::FilterRuntime;
 use crate::phases::Resume;
 use crate::scripting::{Interpreter, InterpreterFactory, ScriptDigest, ScriptSource, ScriptWaiter};
-use crate::{Context, HttpProxy, resuming};
+use crate::{Context, HttpProxy};
 
 /// Maximum number of a shard's scripts that have begun and not ended. Further requests queue.
 const MAX_WAITING: usize = 256;
@@ -81,8 +83,7 @@ pub(crate) struct ScriptRuntime {
     queue: VecDeque<(ExchangeId, ScriptDigest)>,
     /// The request that has just left `queue`.
     admitted: Option<ExchangeId>,
-    /// The requests whose scripts wait for their next time slice.
-    pub(super) paused: VecDeque<ExchangeId>,
+    pub(super) paused: SliceQueue,
     /// The counters of the proxy's errors.
     pub(super) causes: Arc<ErrorCounts>,
     /// The budget for errors in the log. The access log has all of them.
@@ -216,10 +217,10 @@ impl ScriptRuntime {
         failed.to_string()
     }
 
-    /// Whether a script can continue without an event.
+    /// Whether a queued script can get an interpreter.
     #[inline]
-    pub(crate) fn has_work(&self) -> bool {
-        !self.paused.is_empty() || !self.queue.is_empty() && self.first_with_room().is_some()
+    pub(crate) fn can_admit(&self) -> bool {
+        !self.queue.is_empty() && self.first_with_room().is_some()
     }
 
     /// The position of the first queued request for whose script the pool has room.
@@ -251,6 +252,24 @@ impl ScriptRuntime {
     }
 }
 
+impl FilterRuntime {
+    /// Number of scripts that have begun and not ended.
+    fn waiting_scripts(&self) -> usize {
+        self.services.scripts.as_ref().map_or(0, |runtime| runtime.pool.in_use.get())
+    }
+
+    /// Number of scripts that wait for their next time slice.
+    #[inline]
+    pub(crate) fn paused_scripts(&self) -> usize {
+        self.services.scripts.as_ref().map_or(0, |runtime| runtime.paused.len())
+    }
+
+    /// Takes the request whose script gets the next time slice.
+    pub(crate) fn next_paused_script(&mut self) -> Option<ExchangeId> {
+        self.services.scripts.as_mut()?.paused.pop()
+    }
+}
+
 impl HttpProxy {
     /// Lets Lua filters run their scripts in the interpreters of `factory`.
     pub fn enable_scripts(&mut self, factory: InterpreterFactory, causes: Arc<ErrorCounts>) {
@@ -270,7 +289,7 @@ impl HttpProxy {
             text: Vec::new(),
             queue: VecDeque::new(),
             admitted: None,
-            paused: VecDeque::new(),
+            paused: SliceQueue::default(),
             causes,
             error_lines: LogBudget::default(),
             script_lines: LogBudget::default(),
@@ -299,11 +318,11 @@ impl HttpProxy {
             return false;
         }
 
-        let full = self.waiting_scripts() + SCRIPTS_PER_GROUP;
+        let full = self.filters.waiting_scripts() + SCRIPTS_PER_GROUP;
         let mut arrivals = std::mem::take(&mut self.io.arrivals);
         let mut handled = 0;
         while let Some(&(key, recv_buffer)) = arrivals.get(handled)
-            && self.waiting_scripts() < full
+            && self.filters.waiting_scripts() < full
         {
             self.handle_arrival(cx, key, recv_buffer);
             handled += 1;
@@ -312,25 +331,6 @@ impl HttpProxy {
         arrivals.drain(..handled);
         self.io.arrivals = arrivals;
         !self.io.arrivals.is_empty()
-    }
-
-    fn waiting_scripts(&self) -> usize {
-        self.filters.services.scripts.as_ref().map_or(0, |runtime| runtime.pool.in_use.get())
-    }
-
-    /// Number of scripts that wait for their next time slice.
-    #[inline]
-    pub(crate) fn paused_scripts(&self) -> usize {
-        self.filters.services.scripts.as_ref().map_or(0, |runtime| runtime.paused.len())
-    }
-
-    /// Gives a time slice to the script that has waited longest.
-    pub(crate) fn continue_paused_script<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        if let Some(runtime) = &mut self.filters.services.scripts
-            && let Some(id) = runtime.paused.pop_front()
-        {
-            resuming::wake(self, cx, id, Wakeup::Script);
-        }
     }
 
     /// Gives interpreters to the scripts that wait for them.

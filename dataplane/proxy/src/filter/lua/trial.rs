@@ -4,8 +4,9 @@
 //! write. A script that needs another write or fails gives no answer, which counts as a denial.
 
 use std::cell::Cell;
+use std::task::Poll;
 
-use routing::config::extension_filters::Encoding;
+use base::time::Nanos;
 use routing::route::aliases::Alias;
 
 use super::Lua;
@@ -15,7 +16,6 @@ use super::replay::{CallLog, CommandMatch, LogAccess, Replay};
 use super::runtime::ScriptRuntime;
 use super::state::RequestScripts;
 use crate::error::ProxyError;
-use crate::files::extension;
 use crate::rule_phases::PhaseContext;
 use crate::views::ClientRequest;
 
@@ -26,6 +26,8 @@ pub(super) struct TrialRun {
     pub(super) scripts: RequestScripts,
     pub(super) edits: ScriptEdits,
     replay: Replay,
+    /// Whether the run has waited, and so may have passed its deadline.
+    has_waited: bool,
 }
 
 /// Why a trial run has no result.
@@ -37,6 +39,16 @@ pub(super) enum TrialError {
     NeedsCommand,
     /// The cache or an interpreter was not available in time.
     Unavailable,
+}
+
+impl From<RunError> for TrialError {
+    fn from(error: RunError) -> Self {
+        match error {
+            RunError::NotRecorded => Self::NeedsCommand,
+            _ if error.cause() == ProxyError::LuaUnavailable => Self::Unavailable,
+            _ => Self::Failed,
+        }
+    }
 }
 
 impl TrialError {
@@ -58,16 +70,13 @@ pub(super) fn may_need_trials(cx: &PhaseContext<'_>) -> bool {
 
         sent != path && (!Alias::of(sent).is_empty() || !is_normal())
     };
-    let may_name_other_file = || {
-        path.ends_with(b"/") || Encoding::ALL.into_iter().any(|it| path.ends_with(extension(it)))
-    };
 
     cx.routed.is_ambiguous
         || cx.routed.is_rerouted
         || cx.routed.is_path_normalized && is_uri_ambiguous()
-        || cx.plan().is_some_and(|plan| {
-            plan.derives_paths || plan.may_reroute || may_name_other_file() && plan.serves_files()
-        })
+        || cx
+            .plan()
+            .is_some_and(|plan| plan.derives_paths || plan.may_reroute || plan.serves_files())
 }
 
 impl ScriptRuntime {
@@ -85,72 +94,65 @@ impl ScriptRuntime {
             scripts: RequestScripts::with_vars(start.vars),
             edits: ScriptEdits::default(),
             replay: Replay::new(matching),
+            has_waited: false,
         })
     }
 
-    /// Continues a trial run for `request`. `log` is that of the real run.
-    pub(super) fn resume_trial(
+    /// Continues a trial run for `request`, until its edits are those of a whole run. `log` is that of
+    /// the real run.
+    pub(super) fn poll_trial(
         &mut self,
         cx: &PhaseContext<'_>,
         trial: &mut TrialRun,
         lua: &Lua,
         request: ClientRequest<'_>,
         log: &CallLog,
-        allowance: Allowance<'_>,
-    ) -> Result<Step, RunError> {
-        let deviation = request.scripts.map(|scripts| &scripts.deviation);
-        trial.replay.deviation = deviation.and_then(Cell::get);
+        deadline: Nanos,
+    ) -> Poll<Result<(), TrialError>> {
+        let id = cx.routed.incoming.id;
+        let outcome = if trial.has_waited && cx.now.mono >= deadline {
+            Err(trial.execution.timeout_error(lua.fails_open))
+        } else {
+            let deviation = request.scripts.map(|scripts| &scripts.deviation);
+            trial.replay.deviation = deviation.and_then(Cell::get);
 
-        let first_path = &log.signatures.path[..];
-        let mut host = RequestHost {
-            request: ClientRequest { scripts: Some(&trial.scripts), ..request },
-            exact_path: if first_path.is_empty() { cx.routed.path } else { first_path },
-            body: cx.exchange.whole_body().filter(|_| lua.reads_body),
-            scripts: &trial.scripts,
-            edits: &mut trial.edits,
-            log: LogAccess::Replay(log, &mut trial.replay),
-            variables: &mut self.variables,
-            lines: None,
-            skips_commands: false,
-            lua,
-            now: cx.now,
+            let first_path = &log.signatures.path[..];
+            let mut host = RequestHost {
+                request: ClientRequest { scripts: Some(&trial.scripts), ..request },
+                exact_path: if first_path.is_empty() { cx.routed.path } else { first_path },
+                body: cx.exchange.whole_body().filter(|_| lua.reads_body),
+                scripts: &trial.scripts,
+                edits: &mut trial.edits,
+                log: LogAccess::Replay(log, &mut trial.replay),
+                variables: &mut self.variables,
+                lines: None,
+                skips_commands: false,
+                lua,
+                now: cx.now,
+            };
+
+            let allowance = Allowance { may_pause: true, commands: lua.sender(id, deadline) };
+            let outcome = trial.execution.resume(&lua.rule, &mut host, allowance, &mut self.text);
+            self.release_text();
+
+            if let Some(deviation) = deviation {
+                deviation.set(trial.replay.deviation);
+            }
+            outcome
         };
 
-        let outcome = trial.execution.resume(&lua.rule, &mut host, allowance, &mut self.text);
-        self.release_text();
-
-        if let Some(deviation) = deviation {
-            deviation.set(trial.replay.deviation);
-        }
-        outcome
-    }
-}
-
-impl TrialRun {
-    pub(super) fn timeout_error(&self, lua: &Lua) -> RunError {
-        self.execution.timeout_error(lua.fails_open)
-    }
-
-    /// Checks that the edits are those of a whole run, whose last step has had this `outcome`.
-    pub(super) fn conclude(
-        &self,
-        lua: &Lua,
-        log: &CallLog,
-        outcome: Result<Step, RunError>,
-    ) -> Result<(), TrialError> {
         match outcome {
-            Ok(Step::Done) => Ok(()),
-            Ok(Step::Paused | Step::AwaitsReply) => Err(TrialError::Failed),
-            Err(error) if error.is_outage() && log.has_met_outage => Ok(()),
+            Ok(Step::Done) => return Poll::Ready(Ok(())),
+            Ok(Step::Paused(took)) => self.paused.push(id, took),
+            Ok(Step::AwaitsReply) => {}
+            Err(error) if error.is_outage() && log.has_met_outage => return Poll::Ready(Ok(())),
             Err(error) => {
                 tracing::debug!("{}: a second run for another path has failed: {error}", lua.rule);
-
-                Err(match error {
-                    RunError::NotRecorded => TrialError::NeedsCommand,
-                    _ if error.cause() == ProxyError::LuaUnavailable => TrialError::Unavailable,
-                    _ => TrialError::Failed,
-                })
+                return Poll::Ready(Err(error.into()));
             }
         }
+
+        trial.has_waited = true;
+        Poll::Pending
     }
 }

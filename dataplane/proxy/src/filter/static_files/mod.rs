@@ -18,7 +18,7 @@ use super::{PlanInputs, RequestContext, Verdict, push_line};
 use crate::body_stream::Source;
 use crate::error::ProxyError;
 use crate::files::{Asset, Lookup, Requester, Root, UNKNOWN_TYPE, extension};
-use crate::views::BackendRequest;
+use crate::views::{BackendRequest, ClientRequest};
 pub(crate) use conditions::{Selection, parse_range};
 
 /// Serves the files of a directory.
@@ -43,6 +43,15 @@ pub(crate) struct State {
     is_checked: bool,
     /// The file of the response, until the Compression filter has seen it.
     pub(crate) served: Option<Arc<Asset>>,
+}
+
+/// The precompressed sibling that a request would get in place of its file.
+#[derive(Debug, Default)]
+pub(crate) struct Sibling {
+    /// Empty if there is none.
+    pub(crate) path: Vec<u8>,
+    /// Whether a request for `path` would be refused, so that the original is sent.
+    pub(crate) is_closed: bool,
 }
 
 impl StaticFiles {
@@ -93,7 +102,7 @@ impl StaticFiles {
             Lookup::File(asset)
                 if !is_checked
                     && !is_fallback
-                    && (write_file_path(cx, &asset) || cx.state.has_pending_dry_runs) =>
+                    && (write_file_paths(cx, &asset) || cx.state.has_pending_dry_runs) =>
             {
                 let lookup = Some(Lookup::File(asset));
                 cx.state.files = State { lookup, is_fallback, is_checked: true, served: None };
@@ -134,11 +143,10 @@ impl StaticFiles {
                 return Some(lookup);
             }
         }
-        cx.services.files.look_up(
-            &self.root,
-            name,
-            Requester::new(&cx.request, cx.exchange, cx.now),
-        )
+
+        let accepted = accepted_encodings(&cx.request);
+        let requester = Requester::new(&cx.request, cx.exchange, cx.now).accepting(accepted);
+        cx.services.files.look_up(&self.root, name, requester)
     }
 
     /// The `Content-Type` of a file that was requested as `path`.
@@ -162,10 +170,9 @@ impl StaticFiles {
         let mut file = &asset.identity;
         if !asset.encoded.is_empty() {
             headers.add_default("Vary", b"Accept-Encoding");
-            let accepted = AcceptEncoding::parse(request.headers(b"accept-encoding"));
-            let best = accepted.best(asset.encoded.iter().filter_map(|it| it.encoding));
-            let best = best.filter(|_| request.header(b"range").is_none());
-            file = asset.encoded.iter().find(|it| it.encoding == best).unwrap_or(file);
+            if !cx.state.sibling.is_closed {
+                file = asset.representation(accepted_encodings(request));
+            }
         }
         let (status, range) = match conditions::select(request, file) {
             Selection::Whole => (200, Some(0..file.len)),
@@ -195,6 +202,14 @@ impl StaticFiles {
     }
 }
 
+/// The encodings in which a request may get a precompressed sibling.
+fn accepted_encodings(request: &ClientRequest<'_>) -> AcceptEncoding {
+    match request.header(b"range") {
+        Some(_) => AcceptEncoding::default(),
+        None => AcceptEncoding::parse(request.headers(b"accept-encoding")),
+    }
+}
+
 fn reject_method(cx: &mut RequestContext<'_>) -> Verdict {
     push_line(cx.extra_headers, "Allow", b"GET, HEAD");
     Verdict::Fail(ProxyError::FileMethod)
@@ -219,10 +234,10 @@ pub(super) fn file_name(path: &[u8], prefix: &[u8], name: &mut Vec<u8>) -> Resul
     if name.split(|byte| *byte == b'/').any(is_hidden) { Err(Lookup::Hidden) } else { Ok(()) }
 }
 
-/// Writes to `file_path` the alternative path under which an AccessPolicy may protect the same
-/// content: a directory's index file, or the uncompressed original of a precompressed file. Returns
-/// `false` if there is none.
-fn write_file_path(cx: &mut RequestContext<'_>, asset: &Asset) -> bool {
+/// Writes the alternative paths under which a rule may protect the same content: that of a directory's
+/// index file or of the original of a precompressed file, and that of the sibling which the request would
+/// get. Returns `false` if there is none.
+fn write_file_paths(cx: &mut RequestContext<'_>, asset: &Asset) -> bool {
     let path = BackendRequest::new(&cx.request, &cx.state.request).target().path;
     let original = || Encoding::ALL.into_iter().find_map(|it| path.strip_suffix(extension(it)));
     let parts: [&[u8]; 3] = match &asset.index {
@@ -231,7 +246,17 @@ fn write_file_path(cx: &mut RequestContext<'_>, asset: &Asset) -> bool {
     };
     cx.state.file_path.clear();
     parts.iter().for_each(|part| cx.state.file_path.extend_from_slice(part));
-    !cx.state.file_path.is_empty()
+
+    let sibling = &mut cx.state.sibling.path;
+    sibling.clear();
+    if !asset.encoded.is_empty()
+        && let Some(encoding) = asset.representation(accepted_encodings(&cx.request)).encoding
+    {
+        sibling.extend_from_slice(if asset.index.is_some() { &cx.state.file_path } else { path });
+        sibling.extend_from_slice(extension(encoding));
+    }
+
+    !cx.state.file_path.is_empty() || !sibling.is_empty()
 }
 
 /// Responds with a 301 redirect to the path with its repeated slashes merged, since that path may

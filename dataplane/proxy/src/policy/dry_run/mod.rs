@@ -26,7 +26,7 @@ mod walk;
 
 use std::borrow::Cow;
 use std::net::IpAddr;
-use std::task::Poll;
+use std::task::{Poll, ready};
 
 use base::time::Now;
 use routing::config::{MAX_SEGMENTS, RuleId};
@@ -37,7 +37,7 @@ use crate::error::ProxyError;
 use crate::exchange::{ExchangeId, Wait};
 use crate::files::Lookup;
 use crate::filter::Services;
-use crate::path_readings::has_parameters;
+use crate::path_readings::{Spelling, has_parameters};
 use crate::rule_phases::PhaseContext;
 use crate::views::ClientRequest;
 use paths::Candidate;
@@ -56,8 +56,9 @@ pub(crate) enum Delivery {
 }
 
 /// The real request, as its dry runs need it.
+#[derive(Clone, Copy)]
 pub(crate) struct Subject<'a> {
-    pub(crate) paths: &'a JudgedPaths<'a>,
+    pub(crate) paths: JudgedPaths<'a>,
     pub(crate) request: ClientRequest<'a>,
     pub(crate) delivery: Delivery,
     /// The position of the backend that was chosen before the filters ran, if any.
@@ -79,6 +80,8 @@ pub(crate) struct DryRuns {
     wait: Option<Wait>,
     /// The refusal of the current path, while its baselines are walked.
     refusal: Option<Refusal>,
+    /// Whether the path of a precompressed sibling has been refused.
+    has_closed_sibling: bool,
 }
 
 /// The end of a walk that the request does not pass.
@@ -100,9 +103,29 @@ impl DryRuns {
         subject: &Subject<'_>,
         services: &mut Services,
     ) -> Poll<Result<(), End>> {
-        let Self { paths, walk, wait, refusal } = self;
+        loop {
+            let result = ready!(self.advance_to_refusal(subject, services));
+            if result.is_ok() || !self.paths.first_pending().is_some_and(|it| it.is_sibling) {
+                return Poll::Ready(result);
+            }
+
+            self.has_closed_sibling = true;
+            self.paths.pass_first();
+        }
+    }
+
+    fn advance_to_refusal(
+        &mut self,
+        subject: &Subject<'_>,
+        services: &mut Services,
+    ) -> Poll<Result<(), End>> {
+        let Self { paths, walk, wait, refusal, .. } = self;
 
         while let Some(candidate) = paths.first_pending() {
+            let query =
+                candidate.queries.map(|it| if refusal.is_some() { it.fixed } else { it.built });
+            let subject = &query.map_or(*subject, |query| subject.with_query(query));
+
             if wait.take().is_none() {
                 let start = match refusal {
                     Some(refusal) => refusal.next_baseline(subject, &candidate),
@@ -129,10 +152,12 @@ impl DryRuns {
                 }
             };
 
+            // A denial of the path alone is the matter of another dry run than that of the query.
+            let is_denied = matches!(end, End::Denied(_)) && candidate.queries.is_none();
             let is_passed = match refusal {
                 // A policy that denies a baseline says nothing about the filter in question.
-                Some(_) if matches!(end, End::Denied(_)) => false,
-                _ if end.is_final() => {
+                Some(_) if is_denied => false,
+                _ if is_denied || matches!(end, End::Unavailable(_)) => {
                     *refusal = None;
                     return Poll::Ready(Err(end));
                 }
@@ -170,6 +195,11 @@ impl DryRuns {
         self.paths.first_pending().map(|candidate| (candidate.path, candidate.kind))
     }
 
+    /// Whether the request must get the original of its file, since the path of the sibling is closed.
+    pub(crate) fn take_closed_sibling(&mut self) -> bool {
+        std::mem::take(&mut self.has_closed_sibling)
+    }
+
     /// The first path for which a script would have been asked, if the subject runs none.
     pub(crate) fn take_path_of_skipped_script(&mut self) -> Option<Vec<u8>> {
         self.walk.path_of_skipped_script.take()
@@ -184,6 +214,7 @@ impl DryRuns {
     fn abandon_walk(&mut self) {
         self.wait = None;
         self.refusal = None;
+        self.has_closed_sibling = false;
         self.walk.reset();
     }
 }
@@ -220,10 +251,17 @@ impl Refusal {
     }
 }
 
-impl Subject<'_> {
+impl<'a> Subject<'a> {
+    /// The request as if the client had sent it with `query`.
+    fn with_query(mut self, query: &'a [u8]) -> Self {
+        self.paths.matcher.request.query = query;
+        self.request.uri.query = Some(query);
+        self
+    }
+
     /// The rule in which the dry run of a path begins. `None` if the path needs none.
     fn first_rule(&self, candidate: &Candidate<'_>) -> Option<RuleId> {
-        let JudgedPaths { matcher, rule: own, .. } = self.paths;
+        let JudgedPaths { matcher, rule: own, .. } = &self.paths;
         let served = matcher.served;
 
         if !matcher.is_relevant(candidate.path, candidate.spelling) {
@@ -232,7 +270,10 @@ impl Subject<'_> {
         if candidate.kind == PathKind::Reading {
             return matcher.rule_of(candidate.path).filter(|_| self.may_deliver(candidate));
         }
-        if !served.has_destination(*own) {
+        // A last slash changes the name of a file.
+        let is_other_file =
+            candidate.spelling == Spelling::WithoutLastSlash && self.delivery == Delivery::File;
+        if is_other_file || !served.has_destination(*own) {
             return None;
         }
 
@@ -245,7 +286,7 @@ impl Subject<'_> {
         let plan = served.rule_plans[rule.0 as usize].filters.as_deref();
         let has_other_scripts =
             || plan.is_some_and(|plan| plan.has_request_scripts()) && !self.paths.has_visited(rule);
-        let can_refuse = plan.is_some_and(|plan| plan.has_request_hooks)
+        let can_refuse = plan.is_some_and(|plan| plan.may_refuse)
             || served.config.rule(rule).backends().len() == 0;
         let is_exempt = plan.is_some_and(|plan| plan.options.is_client_path_only)
             && (candidate.is_rewritten || !has_other_scripts());
@@ -280,8 +321,11 @@ impl Subject<'_> {
         candidate: &Candidate<'_>,
     ) -> Option<Cow<'p, [u8]>> {
         let matcher = &self.paths.matcher;
-        if matcher.is_matched_by(rule, baseline) {
-            return Some(baseline.into());
+        if let Some(found) = matcher.match_of(rule, baseline) {
+            // Another match of a rule that the request has missed is no catch-all for this path.
+            let is_same_match = self.paths.has_visited(rule)
+                || matcher.match_of(rule, candidate.path).is_none_or(|own| own == found);
+            return is_same_match.then_some(baseline.into());
         }
         let is_relative = candidate.kind == PathKind::Built || candidate.is_other_path(baseline);
         if !is_relative || !self.paths.has_visited(rule) {
@@ -325,10 +369,5 @@ impl End {
             Self::Task => kind == PathKind::Reading,
             _ => true,
         }
-    }
-
-    /// Whether no baseline can exempt the request.
-    fn is_final(&self) -> bool {
-        matches!(self, Self::Denied(_) | Self::Unavailable(_))
     }
 }

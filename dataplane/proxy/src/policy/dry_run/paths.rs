@@ -72,6 +72,17 @@ struct Entry {
     is_stripped: bool,
     is_rewritten: bool,
     is_for_own_scripts: bool,
+    is_sibling: bool,
+    queries: Option<Queries<Range<usize>>>,
+    /// Whether the path comes from the one that was sent, without any filter.
+    is_of_sent_path: bool,
+}
+
+/// The query of a rewritten request, whose refusal counts unless its fixed text is refused, too.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Queries<T> {
+    pub(super) built: T,
+    pub(super) fixed: T,
 }
 
 /// A path that needs a dry run.
@@ -91,6 +102,10 @@ pub(super) struct Candidate<'a> {
     pub(super) is_rewritten: bool,
     /// Whether only the scripts of the request's rule are asked, whichever rule matches the path.
     pub(super) is_for_own_scripts: bool,
+    /// Whether the path is that of a precompressed sibling, whose original can take its place.
+    pub(super) is_sibling: bool,
+    /// Set if the dry run is about the query. It then asks no script, and the path is its own baseline.
+    pub(super) queries: Option<Queries<&'a [u8]>>,
 }
 
 impl<'a> Candidate<'a> {
@@ -122,6 +137,9 @@ impl Entry {
             is_stripped: false,
             is_rewritten: true,
             is_for_own_scripts: false,
+            is_sibling: false,
+            queries: None,
+            is_of_sent_path: kind == PathKind::Reading,
         }
     }
 }
@@ -151,17 +169,32 @@ impl OtherPaths {
         }
     }
 
-    /// Adds the path in `edits`, if the filter `builder` has changed it. `sent` is the path with which
-    /// the request has reached its rule.
+    /// Adds the path and the query in `edits`, as far as the filter `builder` has changed them. `sent`
+    /// has the path with which the request has reached its rule, and the query if that is the client's.
     pub(crate) fn add_rewrite(
         &mut self,
         served: &ActiveConfig,
-        sent: &[u8],
+        sent: RequestTarget<'_>,
         edits: &mut RequestEdits,
         builder: FilterId,
     ) {
-        let path = RequestTarget::parse(&edits.target).path;
+        let RequestTarget { path, query } = RequestTarget::parse(&edits.target);
 
+        // The dry run of a built path has the client's query, and a fixed path has no dry run.
+        if let Some(query) = query.filter(|it| !it.is_empty() && *it != edits.fixed_query)
+            && (edits.is_literal_path || Some(query) != sent.query)
+        {
+            let built = self.push_text(query);
+            let fixed = self.push_text(&edits.fixed_query);
+            let entry = Entry {
+                builder: Some(builder),
+                queries: Some(Queries { built, fixed }),
+                ..Entry::new(PathKind::Built, 0..0)
+            };
+            self.push_with_readings(served, &entry, path);
+        }
+
+        let sent = sent.path;
         if !path.is_empty() && path != self.latest_path(sent) {
             if !edits.is_literal_path && path != sent {
                 let is_stripped = self.latest_path(sent).ends_with(path);
@@ -207,6 +240,30 @@ impl OtherPaths {
         self.push_with_readings(served, &entry, path);
     }
 
+    /// Adds the `path` of the precompressed sibling that the request would get.
+    pub(crate) fn add_sibling(
+        &mut self,
+        served: &ActiveConfig,
+        sent: &[u8],
+        edits: &RequestEdits,
+        path: &[u8],
+    ) {
+        if edits.is_literal_path {
+            return;
+        }
+
+        let (directory, name) = split_name(path);
+        let extensions = &name[name.iter().position(|byte| *byte == b'.').unwrap_or(0)..];
+
+        // The neutral path, such as `/zqxj.js.gz`, is the last of the baselines.
+        let start = self.push_baselines(sent, directory).start;
+        self.push_text(OTHER_NAME);
+        let end = self.push_text(extensions).end;
+
+        let entry = Entry { is_sibling: true, ..Entry::new(PathKind::Built, start..end) };
+        self.push_with_readings(served, &entry, path);
+    }
+
     /// Adds the `path` by which a FastCGI application routes the request. `has_scripts` says that the
     /// request's rule has some, which guard the whole application.
     pub(crate) fn add_application_path(
@@ -233,7 +290,11 @@ impl OtherPaths {
         let mut unpassed = (0..).map(|position| position >= self.passed);
         self.entries.retain(|entry| {
             let is_pending = unpassed.next() == Some(true);
-            if entry.kind == PathKind::Reading { is_pending } else { keeps_built_paths }
+            match entry.queries {
+                _ if entry.is_of_sent_path => is_pending,
+                Some(_) => trail.has_unmatched_path(),
+                None => keeps_built_paths,
+            }
         });
         if !keeps_built_paths {
             self.builders.clear();
@@ -280,17 +341,21 @@ impl OtherPaths {
 
     pub(super) fn first_pending(&self) -> Option<Candidate<'_>> {
         let entry = self.entries.get(self.passed)?;
+        let text = |range: &Range<usize>| &self.text[range.clone()];
+        let queries = entry.queries.as_ref();
 
         Some(Candidate {
             kind: entry.kind,
-            path: &self.text[entry.path.clone()],
-            baselines: &self.text[entry.baselines.clone()],
+            path: text(&entry.path),
+            baselines: text(if queries.is_some() { &entry.path } else { &entry.baselines }),
             spelling: entry.spelling,
             builder: entry.builder,
             is_stripped: entry.is_stripped,
-            builders: if entry.kind == PathKind::Reading { &[] } else { &self.builders },
+            builders: if entry.is_of_sent_path { &[] } else { &self.builders },
             is_rewritten: entry.is_rewritten,
             is_for_own_scripts: entry.is_for_own_scripts,
+            is_sibling: entry.is_sibling,
+            queries: queries.map(|it| Queries { built: text(&it.built), fixed: text(&it.fixed) }),
         })
     }
 
@@ -325,7 +390,11 @@ impl OtherPaths {
     fn push_readings(&mut self, served: &ActiveConfig, entry: &Entry, path: &[u8]) {
         let mut alias = std::mem::take(&mut self.alias);
         let Ok(()) = served.try_readings::<Infallible>(path, &mut alias, |reading, spelling| {
-            self.push(&Entry { spelling, ..entry.clone() }, reading);
+            let kind = match (entry.kind, spelling) {
+                (PathKind::Reading, Spelling::WithoutLastSlash) => PathKind::Built,
+                (kind, _) => kind,
+            };
+            self.push(&Entry { kind, spelling, ..entry.clone() }, reading);
             Ok(())
         });
         self.alias = alias;
@@ -336,6 +405,8 @@ impl OtherPaths {
         let sent = self.text[entry.baselines.clone()].split(|byte| *byte == b'\n').next();
         let is_known = |other: &Entry| {
             other.baselines == entry.baselines
+                && other.kind == entry.kind
+                && other.queries == entry.queries
                 && other.is_for_own_scripts == entry.is_for_own_scripts
                 && self.text[other.path.clone()] == *path
         };

@@ -7,7 +7,6 @@ use super::{Delivery, DryRuns, End, OtherPaths, PathKind, Subject};
 use crate::body_stream::BodyStream;
 use crate::error::ProxyError;
 use crate::exchange::{FOREVER, Wait};
-use crate::files::Lookup;
 use crate::filtering::FilterRuntime;
 use crate::matching::Forwarded;
 use crate::path_readings::PathMatcher;
@@ -31,8 +30,6 @@ pub(crate) struct HeldDryRuns {
 struct State {
     runs: DryRuns,
     delivery: Delivery,
-    /// The file that the request is about to get. Its place receives the lookups of the dry runs.
-    own_lookup: Option<Lookup>,
 }
 
 impl HeldDryRuns {
@@ -55,13 +52,18 @@ impl HeldDryRuns {
         Some(state.delivery)
     }
 
+    /// The dry runs, if they wait for the lookup of a file or for a script.
+    pub(crate) fn waiting(&mut self) -> Option<&mut DryRuns> {
+        self.state.as_mut().map(|state| &mut state.runs).filter(|runs| runs.is_waiting())
+    }
+
     /// Forgets what the current rule has added, since the request begins it again.
     #[inline]
     pub(crate) fn restart_rule(&mut self) {
         if self.is_used
             && let Some(state) = &mut self.state
         {
-            state.abandon();
+            state.runs.abandon_walk();
             state.runs.paths.restart_rule();
         }
     }
@@ -86,16 +88,9 @@ impl HeldDryRuns {
         self.state.take_if(|state| state.runs.capacity() > KEPT_BYTES);
 
         if let Some(state) = &mut self.state {
-            state.abandon();
+            state.runs.abandon_walk();
             state.runs.paths.clear();
         }
-    }
-}
-
-impl State {
-    fn abandon(&mut self) {
-        self.runs.abandon_walk();
-        self.own_lookup = None;
     }
 }
 
@@ -117,19 +112,12 @@ fn judge(
 ) -> PhaseResult {
     let Some(mut state) = cx.exchange.holdings.dry_runs.state.take() else { return Ok(()) };
 
-    let filtering = cx.exchange.routing.filters.as_mut();
-    let lookup = filtering.and_then(|filtering| filtering.state.files.lookup.take());
-    if state.runs.is_waiting() {
-        state.runs.receive_lookup(lookup);
-    } else {
-        state.own_lookup = lookup;
-        state.delivery = delivery;
-    }
+    state.delivery = delivery;
 
     let result = match advance(cx, &mut state, filters) {
         Poll::Ready(Ok(())) => {
             if let Some(filtering) = &mut cx.exchange.routing.filters {
-                filtering.state.files.lookup = state.own_lookup.take();
+                filtering.state.sibling.is_closed |= state.runs.take_closed_sibling();
             }
             Ok(())
         }
@@ -138,7 +126,7 @@ fn judge(
             Err(refuse(cx, filters, end, kind))
         }
         Poll::Pending => {
-            // The state of the filters receives lookups, and tells a resumed request from a restarted one.
+            // The state of the filters tells a resumed request from a restarted one.
             filters.begin_even_if_empty(cx);
             cx.apply_timeouts();
 
@@ -171,7 +159,7 @@ fn advance(
     matcher.request.query = request.uri.query.unwrap_or_default();
 
     let subject = Subject {
-        paths: &JudgedPaths { matcher, rule: routed.rule, trail },
+        paths: JudgedPaths { matcher, rule: routed.rule, trail },
         request,
         delivery: state.delivery,
         backend: cx.exchange.routing.filters.as_ref().and_then(|filtering| filtering.backend),

@@ -6,6 +6,7 @@ use std::ops::Range;
 use http_codec::write::Scheme;
 use routing::config::MAX_SEGMENTS;
 use routing::route::aliases::Alias;
+use routing::route::escaped_paths::escape_where;
 
 use crate::cache::Lines;
 use crate::views::{ClientRequest, RequestTarget};
@@ -67,36 +68,57 @@ impl<'a> Location<'a> {
 
         canonical(self.path).eq_ignore_ascii_case(&canonical(other))
     }
+}
 
-    /// The range of the header lines into which the redirect has copied the end of `reading`, and the
-    /// text that the `sent` path has for it.
-    fn copied_text<'s>(&self, sent: &'s [u8], reading: &[u8]) -> Option<(Range<usize>, &'s [u8])> {
-        // A path that starts with two slashes would name another host.
-        let starts = (0..sent.len()).filter(|at| sent[*at] == b'/');
-        let tails = starts.map(|at| &sent[at..]).filter(|tail| !tail.starts_with(b"//"));
+/// Gives the `Location` in `headers` the spelling of the `sent` path, where its path or its query has a
+/// copy of the end of `reading`.
+pub(super) fn restore_spelling(headers: &mut Vec<u8>, sent: RequestTarget<'_>, reading: &[u8]) {
+    let Some(Location { target, path, path_start, .. }) = Location::find(headers) else { return };
 
-        let mut copy = Vec::new();
-        for tail in tails.take(MAX_SEGMENTS) {
-            for alias in Alias::of(tail) {
-                alias.write(tail, &mut copy);
-                if copy.len() > 1
-                    && reading.ends_with(&copy)
-                    && let Some(at) = self.path.windows(copy.len()).rposition(|it| it == copy)
-                {
-                    let start = self.path_start + at;
-                    return Some((start..start + copy.len(), tail));
-                }
+    let built = sent.query.and_then(|query| target.strip_suffix(query)).unwrap_or(target);
+    let path = path_start..path_start + path.len();
+    let query = path.end..path.end.max(path_start + built.len());
+
+    // The query is first, since a replacement moves the text behind it.
+    restore_copy(headers, query, b"&+;", sent.path, reading);
+    restore_copy(headers, path, b"", sent.path, reading);
+}
+
+/// Restores the longest copy within a `part` of the headers, in which the `reserved` bytes are escaped.
+fn restore_copy(
+    headers: &mut Vec<u8>,
+    part: Range<usize>,
+    reserved: &[u8],
+    sent: &[u8],
+    reading: &[u8],
+) {
+    let encode = |text: &[u8]| escape_where(text, |byte| reserved.contains(&byte));
+    let starts = (1..sent.len()).filter(|at| sent[at - 1] == b'/');
+    let mut copy = Vec::new();
+
+    for tail in starts.take(MAX_SEGMENTS).map(|at| &sent[at..]) {
+        for alias in Alias::of(tail) {
+            alias.write(tail, &mut copy);
+            // A path that starts with two slashes would name another host.
+            if matches!(copy[..], [] | [b'/', ..]) || !reading.ends_with(&copy) {
+                continue;
+            }
+
+            if let Some(found) = find_value(&headers[part.clone()], &encode(&copy)) {
+                headers.splice(part.start + found.start..part.start + found.end, encode(tail));
+                return;
             }
         }
-        None
     }
 }
 
-/// Gives the `Location` in `headers` the spelling of the `sent` path, where it has a copy of `reading`.
-pub(super) fn restore_spelling(headers: &mut Vec<u8>, sent: &[u8], reading: &[u8]) {
-    let copied = Location::find(headers).and_then(|location| location.copied_text(sent, reading));
+/// The last place at which `value` begins a segment or a parameter's value, and ends a word.
+fn find_value(text: &[u8], value: &[u8]) -> Option<Range<usize>> {
+    let mut places = (1..text.len()).rev().map(|start| start..start + value.len());
 
-    if let Some((range, text)) = copied {
-        headers.splice(range, text.iter().copied());
-    }
+    places.find(|place| {
+        matches!(text[place.start - 1], b'/' | b'=')
+            && text.get(place.clone()) == Some(value)
+            && !text.get(place.end).is_some_and(u8::is_ascii_alphanumeric)
+    })
 }

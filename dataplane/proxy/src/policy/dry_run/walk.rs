@@ -21,6 +21,7 @@ use crate::filter::{
     ScriptEnd, ScriptRule, Services, Verdict, normal_form,
 };
 use crate::observe::request_id::Random;
+use crate::path_readings::Spelling;
 use crate::policy::judged_paths::for_script;
 use crate::reroute::MAX_STEPS;
 use crate::views::{ClientRequest, RequestTarget};
@@ -236,9 +237,9 @@ impl Walk {
             let is_asked_again = candidate.is_stripped && matches!(filter, Filter::Lua(_));
             let verdict = match filter {
                 _ if candidate.builder == Some(id) && !is_asked_again => Verdict::Continue,
+                Filter::Lua(_) if candidate.queries.is_some() => Verdict::Continue,
                 Filter::Lua(_) => {
-                    match self.run_script(subject, filter, candidate.kind, has_built_path, services)
-                    {
+                    match self.run_script(subject, filter, candidate, has_built_path, services) {
                         ScriptEnd::Applied(_) if candidate.is_for_own_scripts => Verdict::Continue,
                         ScriptEnd::Applied(verdict) => verdict,
                         ScriptEnd::Waits(deadline) => return Err(Wait::Script(deadline)),
@@ -320,6 +321,7 @@ impl Walk {
             }
         }
 
+        let sent = RequestTarget { path: sent, ..subject.request.uri };
         restore_spelling(&mut self.extra_headers, sent, &self.first_path);
         Step::End(self.response(PathKind::Reading, status, body))
     }
@@ -362,7 +364,7 @@ impl Walk {
         &mut self,
         subject: &Subject<'_>,
         filter: &Filter,
-        kind: PathKind,
+        candidate: &Candidate<'_>,
         has_built_path: bool,
         services: &mut Services,
     ) -> ScriptEnd {
@@ -378,7 +380,9 @@ impl Walk {
 
         let uri = RequestTarget { path: &uri_path, ..request.uri };
         let request = ClientRequest { path: &path, uri, ..request };
-        let case = ScriptCase { lua, request, kind, place, has_built_path };
+        let kind = candidate.kind;
+        let may_respond = candidate.spelling == Spelling::WithoutLastSlash;
+        let case = ScriptCase { lua, request, kind, place, has_built_path, may_respond };
 
         self.scripts.run(cx, &case, &mut self.state, services)
     }
