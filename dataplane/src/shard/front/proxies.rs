@@ -252,11 +252,9 @@ impl Proxies {
         let http = self.http.get();
 
         self.http.is_due(now)
-            || http.has_file_completions()
-            || http.has_task_outcomes()
+            || http.has_thread_results()
             || http.cache.has_new_purge()
             || http.cache.must_shrink()
-            || http.has_verified_credentials()
     }
 
     /// Begins the requests of a group of Lua filters. Returns whether further input waits.
