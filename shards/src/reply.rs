@@ -226,8 +226,8 @@ impl Reply {
     #[inline(never)]
     fn extend_long(&mut self, len: usize) -> bool {
         /// Covers the short string that may follow without a question.
-        const ELEMENT_BYTES: usize = 108;
-        let len = len + ELEMENT_BYTES;
+        const SHORT_STRING_BYTES: usize = 108;
+        let len = len + SHORT_STRING_BYTES;
 
         let is_exempt = |used: usize| self.guard == Guard::Lenient && used + len < room::unit();
         if self.guard != Guard::Off {

@@ -260,7 +260,7 @@ pub(crate) struct ServeOptions {
     /// the shards, unless all allowed cores are isolated.
     #[arg(long, help_heading = CPU, value_name = "LIST", value_parser = parse_cpus)]
     pub(crate) cpus: Option<CpuList>,
-    /// Memory of the whole process, such as 2gb; at least 64mb. From 95 % of it on, the largest consumer is
+    /// Memory of the whole process, such as 2gb; at least 64mb. Near its end, work is
     /// refused. Default: that of the container, or else of the machine. 0 turns these refusals off.
     #[arg(long, help_heading = CPU, value_name = "BYTES", value_parser = memory_limit)]
     pub(crate) memory_limit: Option<u64>,

@@ -27,6 +27,7 @@ static CLAIMED: AtomicUsize = AtomicUsize::new(0);
 thread_local! {
     static OWN_SOURCE: Cell<Option<Source>> = const { Cell::new(None) };
     static OWN_CLAIM: Cell<usize> = const { Cell::new(0) };
+    static MAY_USE_RESERVE: Cell<bool> = const { Cell::new(false) };
     /// The bytes that [`take`] may still grant without a question.
     static CREDIT: Cell<usize> = const { Cell::new(0) };
 }
@@ -104,6 +105,20 @@ pub fn with_source<T>(source: Source, work: impl FnOnce() -> T) -> T {
     result
 }
 
+/// Runs `work` that must not fail, such as the replay of a write. It always has room.
+pub fn unlimited<T>(work: impl FnOnce() -> T) -> T {
+    with_source(|| None, work)
+}
+
+/// Runs `work` with half a unit more room, so that a small script or transaction can end.
+pub fn with_reserve<T>(work: impl FnOnce() -> T) -> T {
+    let outer = MAY_USE_RESERVE.replace(true);
+    let result = work();
+
+    MAY_USE_RESERVE.set(outer);
+    result
+}
+
 /// The node's memory now. `None` if nothing limits it.
 pub fn current() -> Option<Room> {
     let source = OWN_SOURCE.get().or_else(|| SOURCE.get().copied())?;
@@ -118,7 +133,8 @@ pub fn unit() -> usize {
 /// The bytes that are left for `need`.
 pub fn left(need: Need) -> usize {
     let Some(room) = current() else { return usize::MAX };
-    let left = usize::try_from(room.above(need)).unwrap_or(0);
+    let reserve = if MAY_USE_RESERVE.get() { room.unit / 2 } else { 0 };
+    let left = usize::try_from(room.above(need).saturating_add_unsigned(reserve)).unwrap_or(0);
 
     // A claim counts twice once its memory is allocated, which is no reason to lose a connection.
     if matches!(need, Need::Connection | Need::Relay) {

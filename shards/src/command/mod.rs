@@ -119,6 +119,7 @@ pub(crate) use types::sort;
 pub use types::streams::read::{first_attempt, resolve_first_attempt};
 pub use working_memory::DISCARDED_REQUEST;
 
+use base::room;
 use store::Key;
 use store::notify::EventClass;
 use store::pace;
@@ -613,7 +614,9 @@ fn execute(
         Context { shard, session, node, spec, args, now, reply, flow, in_exec, resumed, counted };
     let mark = context.reply.mark();
     let done = if timed { timing::call_named(&mut context) } else { (spec.handler)(&mut context) };
-    if let Err(error) = done {
+    if let Err(error) = done
+        && let Err(error) = working_memory::retry_if_nested(&mut context, mark, error)
+    {
         let text = error.text();
         context.reply.replace_by_error(mark, &text);
         context.shard.stats.count_error(&text);
@@ -662,12 +665,15 @@ pub(crate) fn run_sub_command(
         resumed: false,
         counted: false,
     };
-    let mut done = timing::call_part(&mut context);
+    let mark = context.reply.mark();
+    let mut done = timing::call_part(&mut context)
+        .or_else(|error| working_memory::retry_if_nested(&mut context, mark, error));
     let flow = context.flow;
 
     // The replies of an operation's parts add up.
     let len = reply.bytes.len();
-    if len >= MIN_ASKING_PART_BYTES && spec.flags.has(Flags::READONLY) && !base::room::take(len) {
+    let has_room = || room::take(len) || whole && room::with_reserve(|| room::take(len));
+    if len >= MIN_ASKING_PART_BYTES && spec.flags.has(Flags::READONLY) && !has_room() {
         done = Err(CommandError::NoRoom);
     }
     if shard.store.has_changes() {
@@ -763,7 +769,7 @@ pub fn run_local(
         (spec.handler)(&mut context)
     };
 
-    match done {
+    match done.or_else(|error| working_memory::retry_if_nested(&mut context, mark, error)) {
         Ok(()) => working_memory::limit_queued_reply(spec, context.reply, mark),
         Err(error) => context.reply.replace_by_error(mark, &error.text()),
     }

@@ -113,6 +113,13 @@ impl Client {
         String::from_utf8_lossy(&reply).replace("\r\n", " ").trim_end().to_string()
     }
 
+    /// Executes a command in a transaction, where a long script does not yield.
+    fn run_atomically(&mut self, line: &str) -> String {
+        self.run_line("MULTI");
+        self.run_line(line);
+        self.run_line("EXEC")
+    }
+
     fn reply(&mut self, line: &str) -> Reply {
         let (line, other) = match line.strip_prefix("other: ") {
             Some(line) => (line, true),

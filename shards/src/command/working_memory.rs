@@ -46,6 +46,22 @@ pub(super) fn call_guarded(c: &mut Context<'_>) -> Result<(), CommandError> {
     c.reply.end_guard(outer).and(done)
 }
 
+/// Repeats a command that has lacked room within a script or transaction, which may have written.
+/// The command itself has changed nothing.
+#[cold]
+pub(super) fn retry_if_nested(
+    c: &mut Context<'_>,
+    mark: Mark,
+    error: CommandError,
+) -> Result<(), CommandError> {
+    if !c.in_exec || error != CommandError::NoRoom {
+        return Err(error);
+    }
+
+    c.reply.rewind(mark);
+    room::with_reserve(|| call_guarded(c))
+}
+
 /// Replaces the reply of a read since `mark` by `-OOM` if it does not fit. The replies of a
 /// transaction add up, however short each is.
 #[inline]
@@ -64,7 +80,11 @@ pub(super) fn limit_queued_reply(spec: &CommandSpec, reply: &mut Reply, mark: Ma
 /// Replaces the value since `mark` by `-OOM` if it does not fit. The client's shard will copy it.
 #[inline]
 pub(super) fn limit_piece(reply: &mut Reply, mark: Mark) {
-    if reply.bytes.len() >= LONG_BYTES && !room::take(reply.bytes.len()) {
+    let len = reply.bytes.len();
+    let has_passed_step = || len % STEP_BYTES < reply.copied_since(mark);
+
+    if len >= LONG_BYTES && has_passed_step() && !room::with_reserve(|| room::has(Need::Work, len))
+    {
         reply.replace_by_error(mark, CommandError::NO_ROOM);
     }
 }
@@ -88,6 +108,8 @@ impl Shard {
     pub(super) fn write_bytes(&self, spec: &CommandSpec, args: &Args<'_>) -> usize {
         /// The memory of a parsed JSON value or DUMP payload for each byte of its text.
         const EXPANSION: usize = 6;
+        /// The first byte of the DUMP payload of a string, which does not expand.
+        const STRING_PAYLOAD: u8 = 0;
 
         let bytes: usize = args.from(1).map(<[u8]>::len).sum();
         let large_bytes = args.large_value_bytes();
@@ -99,6 +121,9 @@ impl Shard {
             Group::String if !matches!(spec.name, "append" | "setrange") => {
                 let replicated = 2 * usize::from(self.replication.is_some());
                 overhead + copies * (bytes - large_bytes) + replicated * large_bytes
+            }
+            Group::Generic if args.get(3).is_some_and(|it| it.first() == Some(&STRING_PAYLOAD)) => {
+                overhead + (copies + 1) * bytes
             }
             Group::Json | Group::Generic => overhead + (copies + EXPANSION) * bytes,
             _ => overhead + (copies + 1) * bytes,

@@ -177,19 +177,20 @@ impl Watch {
                 self.follow_limits();
             }
 
-            let reading = self.source.measure();
+            let Some(reading) = self.source.measure() else {
+                std::thread::sleep(INTERVAL);
+                continue;
+            };
+            let used = reading.used;
             let held = self.holdings();
-            let used = reading.map_or(0, |reading| reading.used);
             self.source.has_mostly_keys.store(held.keys > used / 2, Relaxed);
 
             let room = self.source.room();
-            match reading.zip(room) {
-                Some((reading, room)) => self.limit(reading, room, held),
+            match room {
+                Some(room) => self.limit(reading, room, held),
                 None => self.lift_limits(),
             }
-            if let Some(reading) = reading {
-                self.report(reading, held);
-            }
+            self.report(reading, held);
 
             let change = used.abs_diff(std::mem::replace(&mut previous_use, used));
             let is_active = held != std::mem::replace(&mut previous_holdings, held);
@@ -223,8 +224,9 @@ impl Watch {
         }
     }
 
+    /// The sockets of the proxies. Those of Redis clients rarely stall.
     fn open_sockets(&self) -> u64 {
-        let clients = [Owner::Resp, Owner::Http, Owner::Tcp];
+        let clients = [Owner::Http, Owner::Tcp];
         let clients: u64 = clients.iter().map(|it| self.shards[0].clients.of(*it).len()).sum();
 
         clients

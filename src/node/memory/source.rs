@@ -13,7 +13,7 @@ const BYTES_PER_NANOSECOND: u64 = 8;
 /// Limits the time that a thread spends on readings.
 const MIN_VALIDITY_NS: u64 = 50_000;
 /// The thousandths of a machine from which other programs are its largest holder.
-const CROWDED_MARK: u64 = 475;
+const FOREIGN_MAJORITY_MARK: u64 = 475;
 /// Stands for a memory that nothing limits.
 const UNLIMITED: u64 = u64::MAX;
 
@@ -37,20 +37,19 @@ pub(super) struct RoomSource {
 /// Makes `gauge` the measure of the process's room.
 pub(crate) fn install_source(gauge: MemoryGauge) {
     // A huge page takes 2 MiB at once for a single byte.
-    if !gauge.is_of_machine() {
-        let _ = rustix::thread::disable_transparent_huge_pages(true);
-    }
+    let _ = rustix::thread::disable_transparent_huge_pages(true);
 
-    let _ = SOURCE.set(RoomSource {
+    let source = SOURCE.get_or_init(|| RoomSource {
         gauge,
         started: Instant::now(),
-        free: AtomicU64::new(0),
+        free: AtomicU64::new(UNLIMITED),
         unit: AtomicU64::new(0),
         valid_until: AtomicU64::new(0),
         shards: AtomicU64::new(1),
         has_mostly_keys: AtomicBool::new(false),
         reclaimable: AtomicU64::new(0),
     });
+    source.measure();
     room::set_source(|| SOURCE.get()?.fresh_room());
 }
 
@@ -79,31 +78,28 @@ impl RoomSource {
         })
     }
 
-    /// Takes a new reading.
+    /// Takes a new reading. If that fails, the previous one stays.
     #[cold]
     pub(super) fn measure(&self) -> Option<MemoryReading> {
-        let reclaimable = self.reclaimable.load(Relaxed);
-        let reading = self.gauge.read();
-        let reading =
-            reading.map(|it| MemoryReading { used: it.used.saturating_sub(reclaimable), ..it });
-
-        let Some(binding) = reading.filter(|it| !self.is_crowded(*it)) else {
+        let mut reading = self.gauge.read()?;
+        reading.used = reading.used.saturating_sub(self.reclaimable.load(Relaxed));
+        if self.is_crowded(reading) {
             self.free.store(UNLIMITED, Relaxed);
-            return reading;
-        };
+            return Some(reading);
+        }
 
-        let free = binding.limit.saturating_sub(binding.used);
+        let free = reading.limit.saturating_sub(reading.used);
         let validity = free / (BYTES_PER_NANOSECOND * self.shards.load(Relaxed));
-        self.unit.store(Room::unit_of(binding.limit), Relaxed);
+        self.unit.store(Room::unit_of(reading.limit), Relaxed);
         self.free.store(free, Relaxed);
         self.valid_until.store(self.now() + validity.max(MIN_VALIDITY_NS), Release);
-        reading
+        Some(reading)
     }
 
     /// Whether the node could not become the largest holder of its machine, so that its refusals would
     /// only help other programs.
     fn is_crowded(&self, reading: MemoryReading) -> bool {
-        self.gauge.is_of_machine() && reading.foreign() > reading.mark(CROWDED_MARK)
+        self.gauge.is_of_machine() && reading.foreign() > reading.mark(FOREIGN_MAJORITY_MARK)
     }
 
     fn now(&self) -> u64 {

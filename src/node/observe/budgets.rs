@@ -88,7 +88,8 @@ impl BudgetMeter {
         let jobs = self.jobs.usage();
 
         Refusals {
-            http_memory: self.proxy_errors(ProxyError::NoMemory),
+            http_memory: self.proxy_errors(ProxyError::NoMemory)
+                + self.sum(|it| it.protocols.tcp.closed_no_memory.get()),
             tasks: jobs.refused_tasks.count,
             commands: jobs.killed_commands.count,
             attempts: jobs.delayed_attempts.count,

@@ -116,12 +116,17 @@ impl MemoryGuard {
         let keys = node.iter().map(|shard| shard.key_bytes()).sum();
         let previous_keys = std::mem::replace(&mut self.previous_keys, keys);
 
-        let room = room::current().filter(|room| room.above(Need::Write) < 0)?;
+        let room = room::current()?;
+        let room = Room { free: room.free + pressure.foreign_bytes(), ..room };
+        if room.above(Need::Write) >= 0 {
+            return None;
+        }
+
         // A lower ceiling makes the primary of a cache evict.
         pressure.want_room(STEP_BYTES);
 
         Some(Shortage {
-            room: Room { free: room.free + pressure.foreign_bytes(), ..room },
+            room,
             keys,
             are_keys_growing: keys > previous_keys,
             ceiling,

@@ -71,6 +71,15 @@ pub enum Step {
     More,
 }
 
+impl Step {
+    /// The stand-in for a request that ends at `end`, and for which there is no memory.
+    pub fn discarded(end: usize) -> Self {
+        let spans = vec![Span { start: 0, len: DISCARDED_REQUEST.len() as u32 }];
+
+        Self::Unquoted { end, bytes: DISCARDED_REQUEST.to_vec(), spans }
+    }
+}
+
 /// A malformed request. The server sends the error and closes the connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProtocolError {
@@ -287,9 +296,7 @@ impl Parser {
                 State::Broken => return Err(ProtocolError::LineEnd),
                 State::Skip { bytes: 0, left: 0 } => {
                     self.state = State::Start;
-                    let spans = vec![Span { start: 0, len: DISCARDED_REQUEST.len() as u32 }];
-                    let bytes = DISCARDED_REQUEST.to_vec();
-                    return Ok(Step::Unquoted { end: self.at, bytes, spans });
+                    return Ok(Step::discarded(self.at));
                 }
                 State::Skip { bytes: 0, left } => match self.bulk_length(input, limits)? {
                     None => return Ok(Step::More),

@@ -646,7 +646,7 @@ impl RespServer {
             } else if self.holds_only_requests(cx, key) {
                 // Requests ask for room as they grow, and give way only to writes.
                 if room::has(Need::Write, 0) {
-                    return;
+                    continue;
                 }
                 self.discard_requests(cx, key);
             } else {

@@ -48,10 +48,7 @@ impl MemoryPressure {
     /// The memory of keys from which this node, or its roomiest replica, lacks room; 0 for none.
     #[inline]
     pub fn key_ceiling(&self) -> u64 {
-        let [own, replica] = [&self.key_ceiling, &self.replica_ceiling].map(|it| it.load(Relaxed));
-
-        // The subtraction makes 0 the largest value.
-        own.wrapping_sub(1).min(replica.wrapping_sub(1)).wrapping_add(1)
+        lower_limit(self.key_ceiling.load(Relaxed), self.replica_ceiling.load(Relaxed))
     }
 
     pub(crate) fn own_key_ceiling(&self) -> Option<u64> {
@@ -79,11 +76,7 @@ impl MemoryPressure {
     /// The memory that Redis clients may take, given `maxmemory-clients`. 0 is no limit.
     #[inline]
     pub fn client_limit(&self, configured: u64) -> u64 {
-        match self.redis_clients.load(Relaxed) {
-            0 => configured,
-            limit if configured == 0 => limit,
-            limit => limit.min(configured),
-        }
+        lower_limit(configured, self.redis_clients.load(Relaxed))
     }
 
     /// Asks for a lower ceiling, so that eviction makes room for a write of `bytes`.
@@ -106,5 +99,15 @@ impl MemoryPressure {
             0 => 0,
             bytes => (bytes as usize).div_ceil(shards).max(MIN_BYTES),
         }
+    }
+}
+
+/// The lower of two limits, of which 0 is none.
+#[inline]
+fn lower_limit(first: u64, second: u64) -> u64 {
+    match second {
+        0 => first,
+        _ if first == 0 => second,
+        _ => first.min(second),
     }
 }

@@ -152,8 +152,9 @@ impl Proxies {
             }
         }
 
-        // New data reuses the freed buffers, which the reading does not show.
-        self.credit += (freed / 2) as isize;
+        // New data reuses the freed buffers, which the reading does not show. Without any backlog,
+        // another search so soon would only take time.
+        self.credit += (freed / 2).max(wanted / 4) as isize;
     }
 
     /// Admits a new client and assigns its ID, or rejects it. Runs on the accepting shard, which
@@ -183,7 +184,11 @@ impl Proxies {
         shortage: Shortage,
     ) {
         if listener.service.owner() == Owner::Tcp {
-            return cx.handle().protocols.tcp.refused_clients.add(1);
+            let stats = &cx.handle().protocols.tcp;
+            return match shortage {
+                Shortage::Descriptors => stats.refused_clients.add(1),
+                Shortage::Memory => stats.closed_no_memory.add(1),
+            };
         }
 
         let cause = match shortage {

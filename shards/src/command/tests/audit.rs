@@ -105,6 +105,17 @@ fn client_with_large_keys() -> Client {
     client
 }
 
+fn run(client: &mut Client, line: &str) -> Reply {
+    if !line.starts_with("EVAL") {
+        return client.reply(line);
+    }
+
+    // A long script would yield otherwise.
+    client.reply("MULTI");
+    client.reply(line);
+    client.reply("EXEC")
+}
+
 #[test]
 #[ignore = "ci: slow"]
 fn no_command_takes_the_last_unit() {
@@ -121,7 +132,13 @@ fn no_command_takes_the_last_unit() {
                 .record_changes(Recorder::new(ShardId(0)), SlotId::FIRST..=SlotId::LAST);
             client.shard.memory_ceiling = u64::MAX / 2;
 
-            let peak = peak_growth(|| drop(with_source(nearly_full, || client.reply(line))));
+            let mut reply = Reply::new(Protocol::Resp2);
+            let peak = peak_growth(|| reply = with_source(nearly_full, || run(&mut client, line)));
+
+            let text = String::from_utf8_lossy(&reply.bytes);
+            if text.starts_with('-') && !text.contains("memory") && key != "missing" {
+                greedy.push(format!("{line} fails on a {key}: {text}"));
+            }
             if peak > FREE_BYTES - UNIT {
                 greedy.push(format!("{line} takes {} KiB on a {key}", peak >> 10));
             }

@@ -206,9 +206,31 @@ fn only_a_large_script_fails_for_lack_of_room() {
     client.shard.memory_ceiling = 100 << 20;
 
     with_source(four_units, || {
-        let reply = client.run_line("EVAL return(string.rep('x',2e7)) 0");
+        let reply = client.run_atomically("EVAL return(string.rep('x',2e7)) 0");
         assert!(reply.contains("not enough memory"), "{reply:.100}");
         assert_eq!(client.run_line("EVAL return(redis.call('incr','small')) 0"), ":1");
+    });
+}
+
+#[test]
+fn a_node_without_room_loses_no_element_and_can_be_emptied() {
+    let just_below_the_mark = || Some(Room { free: 4 << 20, unit: 2 << 20, has_mostly_keys: true });
+    let mut client = limited(0, EvictionPolicy::NoEviction);
+    let long = "x".repeat(200_000);
+    client.run_line(&format!("RPUSH queue a {long} {long}"));
+    client.run_line(&format!("HSET job payload {long}"));
+    client.shard.memory_ceiling = 100 << 20;
+
+    with_source(just_below_the_mark, || {
+        assert!(client.run_line("LPOP queue 3").starts_with("-OOM"));
+        assert_eq!(client.run_line("LLEN queue"), ":3");
+
+        let script = r"redis.call('lpop','queue')return#redis.call('hget','job','payload')";
+        assert_eq!(client.run_atomically(&format!("EVAL {script} 0")), "*1 :200000");
+
+        assert!(client.run_line("SCAN 0").contains("job"));
+        assert_eq!(client.run_line("DEL job"), ":1");
+        assert_eq!(client.run_line("FLUSHALL"), "+OK");
     });
 }
 

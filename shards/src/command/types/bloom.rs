@@ -2,7 +2,6 @@
 
 #![forbid(unsafe_code)]
 
-use base::room::{self, Need};
 use store::notify::EventClass;
 use store::number;
 use store::sketch::Probes;
@@ -10,6 +9,7 @@ use store::sketch::bloom::{BloomError, Filter, Options};
 use store::{Bloom, Change, MAX_SKETCH_BYTES};
 
 use super::options::{is, require};
+use crate::command::working_memory::ask;
 use crate::command::{CommandError, Context};
 use crate::reply::{Protocol, Reply};
 
@@ -27,18 +27,19 @@ impl From<BloomError> for CommandError {
 }
 
 /// Maximum size in bytes of a Bloom filter or Count-Min sketch. It depends on `maxmemory`, because
-/// a larger value would evict all other keys, and on the node's room.
+/// a larger value would evict all other keys.
 pub(super) fn max_bytes(c: &Context<'_>) -> usize {
-    let max_bytes = match c.shard.settings.maxmemory {
+    match c.shard.settings.maxmemory {
         0 => MAX_SKETCH_BYTES,
         limit => MAX_SKETCH_BYTES.min(limit as usize),
-    };
-    if c.shard.memory_ceiling == 0 {
-        return max_bytes;
     }
+}
 
-    let room = room::left(Need::Write) / c.shard.copies_of_writes();
-    max_bytes.min(room.max(room::STEP_BYTES))
+/// Asks for the memory of a filter that `writes` create or extend. Extending may move it.
+fn ask_to_extend(writes: &[(usize, Vec<u8>)]) -> Done {
+    let end = writes.iter().map(|(offset, bytes)| offset + bytes.len()).max().unwrap_or(0);
+
+    ask(end)
 }
 
 pub(super) fn parse_float(text: &[u8]) -> Option<f64> {
@@ -85,6 +86,8 @@ pub(crate) fn reserve(c: &mut Context<'_>) -> Done {
     let expansion = if scales { rate.unwrap_or(Options::default().expansion) } else { 0 };
     let (key, writes) =
         (c.key(1), Options { error_rate, capacity, expansion }.create(max_bytes(c))?);
+    ask_to_extend(&writes)?;
+
     c.change(key, |bloom: &mut Change<'_, Bloom>| {
         require(bloom.buffer().is_empty(), "ERR item exists").map(|()| bloom.write(&writes))
     })??;
@@ -104,6 +107,7 @@ fn add_item(
         return Ok(false);
     }
     if let Some(writes) = filter.grow(max_bytes)? {
+        ask_to_extend(&writes)?;
         bloom.write(&writes);
     }
     let mut writes = Vec::with_capacity(16);
@@ -118,7 +122,9 @@ fn add_items(c: &mut Context<'_>, first: usize, options: Option<Options>) -> Don
     let (key, args, max_bytes, name) = (c.key(1), *c.args, max_bytes(c), c.spec.name);
     let has_changed = c.change_and_reply(key, |bloom: &mut Change<'_, Bloom>, reply| {
         if bloom.buffer().is_empty() {
-            bloom.write(&options.ok_or(NOT_FOUND)?.create(max_bytes)?);
+            let writes = options.ok_or(NOT_FOUND)?.create(max_bytes)?;
+            ask_to_extend(&writes)?;
+            bloom.write(&writes);
         }
         let mut has_changed = false;
         if name != "bf.add" {

@@ -119,19 +119,27 @@ impl Group {
                 }
             }
             Shape::EachKey { keys, .. } if spec.request_policy == RequestPolicy::Values => {
-                out.array(keys as usize);
-                for _ in pace::each(0..keys) {
-                    let Some(part) = self.next_part() else { continue };
-                    let mark = out.mark();
-                    part.replies.copy_next(unpacker, out);
-
-                    // A value is an error only if its shard has lacked room.
-                    if out.is_error_since(mark) {
-                        self.cursor.rejection = Some(crate::command::CommandError::NO_ROOM);
-                    }
-                }
+                self.write_values(keys, unpacker, out);
             }
             Shape::EachKey { keys, .. } => self.write_total(spec, keys, out),
+        }
+    }
+
+    /// Writes the next `keys` replies as an array. One is an error only if its shard has lacked room.
+    fn write_values(&mut self, keys: u32, unpacker: FromThread<'_>, out: &mut Reply) {
+        let start = out.mark();
+        let mut lacks_room = false;
+
+        out.array(keys as usize);
+        for _ in pace::each(0..keys) {
+            let Some(part) = self.next_part() else { continue };
+            let mark = out.mark();
+            part.replies.copy_next(unpacker, out);
+            lacks_room |= out.is_error_since(mark);
+        }
+
+        if lacks_room {
+            out.replace_by_error(start, crate::command::CommandError::NO_ROOM);
         }
     }
 

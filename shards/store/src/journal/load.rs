@@ -414,7 +414,8 @@ fn change_key(
         Record::Renamed { from, .. } => {
             let from = store.hasher().key(from);
             let is_valid = from.at.slot == key.at.slot && from.bytes != key.bytes;
-            if !is_valid || !store.transfer((db, from), (db, key), TransferMode::Take, now)? {
+            let rename = || store.transfer((db, from), (db, key), TransferMode::Take, now);
+            if !is_valid || !base::room::unlimited(rename)? {
                 return Err(RecordError::Malformed { kind: RENAMED }.into());
             }
         }

@@ -168,7 +168,9 @@ impl Loader {
         now: Now,
     ) -> Result<(), LoadError> {
         let from = (source.db, self.source_key(store, source, at)?);
-        store.transfer(from, destination, source.mode(), now)?.then_some(()).ok_or(MALFORMED)
+        let transfer = || store.transfer(from, destination, source.mode(), now);
+
+        base::room::unlimited(transfer)?.then_some(()).ok_or(MALFORMED)
     }
 
     /// Hashes the source's name. Fails unless this shard has the source as it was at position `at`.

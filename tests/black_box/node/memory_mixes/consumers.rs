@@ -78,6 +78,8 @@ impl Consumer {
     pub(super) fn run(self, target: &Target, mut rng: Rng) {
         while target.goes_on() {
             let _ = match self {
+                // They could keep the node from ever filling.
+                Deletions if !target.is_full.load(Relaxed) => Ok(()),
                 Pages => browse(target, &mut rng),
                 StalledHttp => stall(target, target.http, &mut rng),
                 StalledTcp => stall(target, TCP_ROUTE.parse().expect("an address"), &mut rng),

@@ -1,5 +1,5 @@
 //! Random mixes of consumers fill a node in a cgroup, where an overrun kills it. The node must then
-//! restart, and resync two equal nodes.
+//! restart, and have equal copies on two equal nodes.
 //!
 //! `MIX_SEEDS=from..to` selects the seeds, and `MIX_THREADS` how many run at once. Each takes up to
 //! 768 MiB.
@@ -42,6 +42,8 @@ struct Mix {
     mebibytes: u64,
     shards: usize,
     evicts: bool,
+    /// Whether the replicas join before the load, instead of resyncing after it.
+    is_replicated: bool,
     /// The first one fills the keys.
     consumers: [Consumer; 4],
 }
@@ -62,6 +64,7 @@ impl Mix {
                 *rng.pick(&CONSUMERS),
                 *rng.pick(&CONSUMERS),
             ],
+            is_replicated: rng.chance(35),
         }
     }
 
@@ -127,6 +130,8 @@ struct Target {
     http: SocketAddr,
     admin: SocketAddr,
     is_over: AtomicBool,
+    /// Whether the node has come near its limit.
+    is_full: AtomicBool,
     /// The number of the next key.
     keys: AtomicU64,
 }
@@ -169,6 +174,7 @@ fn load(mix: &Mix, container: &Container) -> u64 {
         http: node.http[0],
         admin: node.admin,
         is_over: AtomicBool::new(false),
+        is_full: AtomicBool::new(false),
         keys: AtomicU64::new(0),
     };
 
@@ -183,6 +189,7 @@ fn load(mix: &Mix, container: &Container) -> u64 {
         while Instant::now() < end && group.kills() == 0 {
             least_free = least_free.min(limit.saturating_sub(group.anonymous_bytes()));
             if least_free < 10 * Room::unit_of(limit) {
+                target.is_full.store(true, Relaxed);
                 end = end.min(Instant::now() + TIME_AT_LIMIT);
             }
             thread::sleep(Duration::from_millis(2));
@@ -191,11 +198,32 @@ fn load(mix: &Mix, container: &Container) -> u64 {
     })
 }
 
+/// Adds two equal nodes, and replicates the keys.
+fn replicate(mix: &Mix, first: &Container) -> [Container; 2] {
+    let replicas = [1, 2].map(|number| Container::start(mix, number, Some(token(&first.node))));
+
+    settled(&first.node, 3);
+    apply_soon(first.node.admin, &mix.keyspace("cluster: {}"));
+    expect_equal_copies(first, &replicas);
+    replicas
+}
+
+#[track_caller]
+fn expect_equal_copies(first: &Container, replicas: &[Container]) {
+    first.expect("three copies are equal", || {
+        assert!(replicas.iter().all(|it| it.group.kills() == 0), "a replica was killed");
+
+        first.node.metric("corelane_replication_in_sync_copies") == 3.0
+            && run_with(first.node.admin, &["cluster", "verify"], "").good
+    });
+}
+
 fn run(mix: &Mix) {
     let backend = Upstream::start();
     let mut first = Container::start(mix, 0, None);
     apply_soon(first.node.admin, &(documents(backend.addr) + &mix.keyspace("")));
     apply_soon(first.node.admin, &consumers::tcp_route(backend.addr));
+    let replicas = mix.is_replicated.then(|| replicate(mix, &first));
 
     let least_free = load(mix, &first);
     assert_eq!(first.group.kills(), 0, "killed under load");
@@ -205,21 +233,15 @@ fn run(mix: &Mix) {
     first.node.signal(Signal::KILL);
     first.node.wait(SOON);
     first.node = Node::start_with(first.options.clone());
-    first.call("DBSIZE");
+    assert_eq!(first.call("DBSIZE").int() > 0, keys > 0, "the keys are back");
 
-    let replicas = [1, 2].map(|number| Container::start(mix, number, Some(token(&first.node))));
-    settled(&first.node, 3);
-    apply_soon(first.node.admin, &mix.keyspace("cluster: {}"));
-    first.expect("three copies are equal", || {
-        assert!(replicas.iter().all(|it| it.group.kills() == 0), "killed in the resync");
-        first.node.metric("corelane_replication_in_sync_copies") == 3.0
-            && run_with(first.node.admin, &["cluster", "verify"], "").good
-    });
+    let replicas = replicas.unwrap_or_else(|| replicate(mix, &first));
+    expect_equal_copies(&first, &replicas);
 
     first.call("FLUSHALL");
     first.call("SET after 1");
-    assert!(replicas.iter().all(|it| it.group.kills() == 0), "killed after the resync");
-    println!("seed {}: {keys} keys, at least {} KiB free", mix.seed, least_free >> 10);
+    expect_equal_copies(&first, &replicas);
+    println!("{keys} keys, at least {} KiB free: {mix:?}", least_free >> 10);
 }
 
 fn run_seeds(usual: Range<u64>) {
@@ -250,7 +272,7 @@ fn run_seeds(usual: Range<u64>) {
 }
 
 #[test]
-#[ignore = "ci: slow, needs root"]
+#[ignore = "all: slow, needs root"]
 fn no_mix_of_consumers_kills_the_node() {
     run_seeds(0..2);
 }

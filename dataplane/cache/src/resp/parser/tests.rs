@@ -164,3 +164,24 @@ proptest! {
         prop_assert_eq!(parse(&input, &cuts, LIMITS), parse(&input, &[], LIMITS));
     }
 }
+
+#[test]
+fn a_request_can_be_discarded_after_any_of_its_bytes() {
+    let request = b"*3\r\n$3\r\nSET\r\n$0\r\n\r\n$12\r\n*1\r\n$4\r\nQUIT\r\n";
+    let input = [&request[..], b"PING\r\n"].concat();
+    let limits = ParserLimits { args: 9, bulk: 99, large: u32::MAX, unauthenticated: false };
+
+    for cut in "*3\r\n".len()..request.len() {
+        let mut parser = Parser::new();
+        let advance =
+            |parser: &mut Parser, len| parser.advance(&input[..len], limits, &mut Vec::new());
+
+        assert_eq!(advance(&mut parser, cut), Ok(Step::More));
+        assert!(parser.discard(0));
+        for len in cut..request.len() {
+            assert_eq!(advance(&mut parser, len), Ok(Step::More));
+        }
+        assert_eq!(advance(&mut parser, input.len()), Ok(Step::discarded(request.len())));
+        assert_eq!(advance(&mut parser, input.len()), Ok(Step::Request { end: input.len() }));
+    }
+}

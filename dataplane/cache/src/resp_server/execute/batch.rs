@@ -213,7 +213,10 @@ impl Batch {
     #[cold]
     pub(in crate::resp_server) fn discard_request(&mut self, conn: &mut Conn) -> bool {
         let bytes = conn.input.held() + conn.input.large.as_ref().map_or(0, |it| it.missing());
-        let is_discarded = conn.input.discard_request();
+
+        // A short request frees nothing, and the later ones may depend on it, as on MULTI.
+        let is_long = bytes.saturating_sub(conn.consumed) >= shards::room::STEP_BYTES;
+        let is_discarded = is_long && conn.input.discard_request();
 
         if is_discarded {
             self.refused_bytes = self.refused_bytes.max(bytes);

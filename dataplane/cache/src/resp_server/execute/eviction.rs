@@ -88,9 +88,9 @@ impl RespServer {
         }
 
         let awaited = std::mem::replace(&mut eviction.awaits_room, cx.shard.awaits_room());
-        if eviction.awaits_room {
+        if eviction.awaits_room && !self.awaiting_journal.is_empty() {
             pressure.want_room(STEP_BYTES);
-        } else if awaited {
+        } else if awaited && !eviction.awaits_room {
             self.resume_writers(cx);
         }
     }

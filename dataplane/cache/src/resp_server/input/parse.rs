@@ -134,7 +134,16 @@ impl RequestParser<'_> {
             input.spans = self.batch.spare_spans.take();
         }
 
-        match input.parser.any_request(bytes, limits, &mut input.spans) {
+        let step = match input.parser.any_request(bytes, limits, &mut input.spans) {
+            Ok(Step::Request { end }) if !has_room_for_names(bytes, &input.spans) => {
+                input.spans = Vec::new();
+                input.blobs = Vec::new();
+                Ok(Step::discarded(end))
+            }
+            step => step,
+        };
+
+        match step {
             Ok(Step::Request { end }) => {
                 self.batch.spans.append(&mut input.spans);
                 self.batch.spare_spans.put(std::mem::take(&mut input.spans));
@@ -280,6 +289,23 @@ impl RequestParser<'_> {
         }
         false
     }
+}
+
+/// Whether the node has room for the channels or keys that a request adds to its client's state.
+#[inline]
+fn has_room_for_names(bytes: &[u8], args: &[Span]) -> bool {
+    const COMMANDS: [&[u8]; 4] = [b"subscribe", b"psubscribe", b"ssubscribe", b"watch"];
+    /// The memory of a name in the tables and in the reply, besides the copies of its text.
+    const NAME_BYTES: usize = 256;
+
+    if args.len() < room::STEP_BYTES / NAME_BYTES || args[0] == Span::ELSEWHERE {
+        return true;
+    }
+
+    let command = &bytes[args[0].start as usize..][..args[0].len as usize];
+    let names = args.iter().filter(|span| **span != Span::ELSEWHERE);
+    !COMMANDS.iter().any(|name| name.eq_ignore_ascii_case(command))
+        || room::take(names.map(|span| NAME_BYTES + 3 * span.len as usize).sum())
 }
 
 /// Whether a command may change keys, and so write to the write-ahead log. Rate limit commands do

@@ -10,6 +10,7 @@ use store::{Document, Edit, Key};
 
 use super::{Done, Plan, no_path, outermost};
 use crate::command::types::options::is;
+use crate::command::working_memory::ask;
 use crate::command::{CommandError, Context};
 
 const NOT_AT_ROOT: CommandError = CommandError::Text("ERR new objects must be created at the root");
@@ -179,15 +180,19 @@ pub(crate) fn mset(c: &mut Context<'_>) -> Done {
     }
     // Everything is checked against the old documents first, so that an error changes nothing.
     let mut writes = Vec::new();
+    let mut growth = 0;
     for number in (1..c.args.len()).step_by(3) {
         let (key, path, value) =
             (c.key(number), c.json_path(number + 1)?, Json::parse(c.args.at(number + 2))?);
-        plan_set(c.document(key)?.0, &path, value.clone(), None)?;
+        growth += plan_set(c.document(key)?.0, &path, value.clone(), None)?.growth;
         writes.push((key, path, value));
     }
+    ask(growth)?;
+
     let mut has_all = true;
     for (key, path, value) in writes {
-        has_all &= match plan_set(c.document(key)?.0, &path, value, None) {
+        let document = c.document(key)?.0;
+        has_all &= match base::room::unlimited(|| plan_set(document, &path, value, None)) {
             Ok(plan) => c.edit_document(key, plan)?,
             Err(_) => false, // an earlier write has replaced the same document
         };

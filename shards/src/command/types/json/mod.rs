@@ -81,8 +81,9 @@ impl<'a> Plan<'a> {
             return Err(JsonError::TooDeep);
         }
         // A path with many matches copies a value many times, and so does the journal.
+        let steps = self.growth / room::STEP_BYTES;
         self.growth += EDIT_BYTES + 2 * self.bytes.saturating_sub(before);
-        if self.growth >= room::STEP_BYTES
+        if self.growth / room::STEP_BYTES > steps
             && !self.edits.is_empty()
             && !room::has(Need::Work, self.growth)
         {

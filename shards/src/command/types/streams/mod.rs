@@ -143,10 +143,15 @@ fn deliverable(lengths: impl Iterator<Item = usize>) -> usize {
     /// The memory of a delivery in the group, the journal and the reply.
     const DELIVERY_BYTES: usize = 512;
 
+    let left = room::left(Need::Work).max(room::STEP_BYTES);
+    if left as u64 > room::AMPLE_BYTES / 2 {
+        return usize::MAX;
+    }
+
     let mut bytes = 0;
     let fits = |(index, len): &(usize, usize)| {
         bytes += DELIVERY_BYTES + 2 * len;
-        *index == 0 || bytes < room::STEP_BYTES || room::has(Need::Work, bytes)
+        *index == 0 || bytes < left
     };
     lengths.enumerate().take_while(fits).count()
 }

@@ -283,7 +283,8 @@ pub(crate) fn xautoclaim(c: &mut Context<'_>) -> Done {
         let stream = change.stream();
         let pending =
             claim.caller.group_of(stream).into_iter().flat_map(|it| it.pending.range(start..));
-        let count = super::deliverable_ids(stream, pending.map(|(id, _)| *id).take(count)).max(1);
+        let count =
+            super::deliverable_ids(stream, pending.map(|(id, _)| *id).take(count)).clamp(1, count);
 
         for _ in 0..count * ATTEMPTS_PER_CLAIM {
             let Some(id) = cursor.filter(|_| claimed.len() + deleted.len() < count) else { break };
