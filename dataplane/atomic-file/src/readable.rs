@@ -19,27 +19,35 @@ pub struct Readable {
 /// Reads as much of a file as possible.
 ///
 /// # Errors
-/// If the file cannot be opened.
+/// If the file cannot be opened, or does not fit into memory.
 pub fn read(path: &Path) -> io::Result<Readable> {
-    if let Ok(bytes) = fs::read(path) {
-        return Ok(Readable { bytes, error: None });
+    match fs::read(path) {
+        Ok(bytes) => return Ok(Readable { bytes, error: None }),
+        // A damaged file system can report any size.
+        Err(error) if error.kind() == io::ErrorKind::OutOfMemory => return Err(error),
+        Err(_) => {}
     }
 
     let file = File::open(path)?;
-    let length = file.metadata()?.len() as usize;
-    Ok(read_blocks(length, |block, offset| file.read_exact_at(block, offset)))
+    let mut bytes = vec![0; file.metadata()?.len() as usize];
+    let error = read_blocks(&mut bytes, |block, offset| file.read_exact_at(block, offset));
+    Ok(Readable { bytes, error })
 }
 
-fn read_blocks(length: usize, read_at: impl Fn(&mut [u8], u64) -> io::Result<()>) -> Readable {
-    let mut readable = Readable { bytes: vec![0; length], error: None };
+/// Fills `bytes` block by block, with zeros where `read_at` fails. Returns the first error.
+pub fn read_blocks(
+    bytes: &mut [u8],
+    read_at: impl Fn(&mut [u8], u64) -> io::Result<()>,
+) -> Option<io::Error> {
+    let mut first_error = None;
 
-    for (index, block) in readable.bytes.chunks_mut(BLOCK_BYTES).enumerate() {
+    for (index, block) in bytes.chunks_mut(BLOCK_BYTES).enumerate() {
         if let Err(error) = read_at(block, (index * BLOCK_BYTES) as u64) {
             block.fill(0);
-            readable.error.get_or_insert(error);
+            first_error.get_or_insert(error);
         }
     }
-    readable
+    first_error
 }
 
 #[cfg(test)]
@@ -48,12 +56,13 @@ mod tests {
 
     #[test]
     fn an_error_loses_only_its_block() {
-        let readable = read_blocks(2 * BLOCK_BYTES + 1, |block, offset| {
+        let mut bytes = vec![0; 2 * BLOCK_BYTES + 1];
+        let error = read_blocks(&mut bytes, |block, offset| {
             block.fill(1);
             if offset == BLOCK_BYTES as u64 { Err(io::Error::other("bad sector")) } else { Ok(()) }
         });
 
-        assert_eq!([0, 1, 2].map(|block| readable.bytes[block * BLOCK_BYTES]), [1, 0, 1]);
-        assert!(readable.error.is_some());
+        assert_eq!([0, 1, 2].map(|block| bytes[block * BLOCK_BYTES]), [1, 0, 1]);
+        assert!(error.is_some());
     }
 }

@@ -49,7 +49,11 @@ impl Contents {
 
         let of_keys = |message, is_damage| Unreadable { part: Part::Keys, message, is_damage };
         let mut unreadable: Vec<_> = match keys {
-            Ok(keys) => keys.damage.iter().map(|line| of_keys(line.clone(), true)).collect(),
+            Ok(keys) => {
+                let damage = keys.damage.iter().map(|line| of_keys(line.clone(), true));
+                let failures = keys.failures.iter().map(|line| of_keys(line.clone(), false));
+                damage.chain(failures).collect()
+            }
             Err(KeysError::TooLarge) => Vec::new(),
             Err(error) => {
                 let is_damage = matches!(error, KeysError::Recover(RecoverError::Foreign { .. }));

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use dataplane::storage::bulk::Bulk;
 use dataplane::storage::directory::{DirectoryError, Identity, JOURNAL, SNAPSHOTS, identity_of};
-use dataplane::storage::read_only::{ReadOnlyDisk, owner};
+use dataplane::storage::read_only::{ReadOnlyDisk, is_media_error, owner};
 use dataplane::storage::rebuild::{StoreSetup, rebuild};
 use dataplane::storage::recover::{OnDamage, Progress, RecoverError};
 use indicatif::{ProgressBar, ProgressStyle};
@@ -34,6 +34,8 @@ pub(super) struct StoredKeys {
     pub(super) end: Option<Position>,
     /// One line for each damaged range that was skipped.
     pub(super) damage: Vec<String>,
+    /// One line for each file that had an I/O error. Its other blocks were read.
+    pub(super) failures: Vec<String>,
 }
 
 /// Why no keys were read.
@@ -67,8 +69,15 @@ pub(super) fn read<T: Send>(
     path: &Path,
     use_store: impl Fn(&Store) -> T + Sync,
 ) -> Result<(StoredKeys, T), KeysError> {
+    let disk = ReadOnlyDisk::default();
     let mut damage = Vec::new();
-    let stored = read_identity(path, &mut damage)?;
+    let stored = match read_identity(path, &mut damage) {
+        Err(KeysError::Directory(DirectoryError::Io { path, error })) if is_media_error(&error) => {
+            disk.record_failure(&path, error);
+            None
+        }
+        read => read?,
+    };
     if stored.is_some() && matches!(path.join(JOURNAL).try_exists(), Ok(false)) {
         damage.push(format!("{} is missing", path.join(JOURNAL).display()));
     }
@@ -96,15 +105,18 @@ pub(super) fn read<T: Send>(
         let count = (0..store.databases()).map(|db| store.len(DbId(db))).sum::<usize>();
         (count, use_store(&store))
     };
-    let bulk = Bulk::plain(ReadOnlyDisk);
+    let bulk = Bulk::plain(disk.clone());
     let rebuilt = rebuild(&bulk, path, identity, on_damage, setup, &mut progress, finish);
     bar.finish_and_clear();
 
     let (recovered, mut stores) = rebuilt?;
     let (count, result) = stores.pop().ok_or(RecoverError::Stopped)?;
-    let end = recovered.damage.is_empty().then(|| recovered.end.position.previous());
+    let failures = disk.failures();
+    let is_whole = recovered.damage.is_empty() && failures.is_empty();
+    let end = is_whole.then(|| recovered.end.position.previous());
+
     damage.extend(recovered.damage);
-    Ok((StoredKeys { count, end, damage }, result))
+    Ok((StoredKeys { count, end, damage, failures }, result))
 }
 
 /// Reads the file `node`. `None` if it is damaged or missing.

@@ -143,7 +143,7 @@ fn salvage_recovers_the_intact_keys() {
     std::fs::write(&segment, bytes).expect("damage it");
 
     let to = open(&new);
-    let source = Bulk::plain(ReadOnlyDisk);
+    let source = Bulk::plain(ReadOnlyDisk::default());
     let skip = OnDamage::Skip { has_seed: true };
     let write = |_, store: Store| {
         write_snapshot(&Bulk::plain(RealDisk), &to, &store, NOW.unix_ms()).expect("write")
