@@ -34,6 +34,8 @@ pub struct Replayed {
     pub damage: Vec<String>,
     /// One line for each file that had an I/O error. Its other blocks were read.
     pub failures: Vec<String>,
+    /// Whether the state comes from a snapshot with a wrong checksum.
+    pub may_be_altered: bool,
 }
 
 /// Restores `machine` from a stopped node's snapshot and log, including uncommitted entries.
@@ -50,20 +52,22 @@ pub fn replay(
     let entries = log_store::entries(std::mem::take(&mut log.records))?;
 
     let file = dir.join(FILE);
+    let mut may_be_altered = false;
     let meta = match stored_file::read_bytes(&file, FILE) {
         Ok(None) => None,
         Ok(Some(bytes)) => Some(restore_snapshot(&file, bytes, machine)?),
         Err(newer @ FileError::Newer(_)) => return Err(io::Error::other(newer)),
-        Err(error) => log.read_file(&file).and_then(|bytes| {
+        Err(error) => {
+            let bytes = log.read_file(&file).unwrap_or_default();
             let mut content = stored_file::unverified_content(&bytes, FILE);
             let meta = SnapshotMeta::take(&mut content);
+            may_be_altered = machine.restore_despite_damage(content);
 
-            let is_used = machine.restore_despite_damage(content);
             let effect =
-                if is_used { "; its readable part is used, and may be altered" } else { "" };
+                if may_be_altered { "; its readable part is used, and may be altered" } else { "" };
             log.damage.push(format!("{error}{effect}"));
-            meta.filter(|meta| is_used && is_continued_by(meta, &entries))
-        }),
+            meta.filter(|meta| may_be_altered && is_continued_by(meta, &entries))
+        }
     };
     let meta = meta.unwrap_or_default();
     let ReadableLog { mut damage, failures, .. } = log;
@@ -88,16 +92,18 @@ pub fn replay(
     }
 
     let position = last.map(|last| LogPosition { term: last.leader_id.term, index: last.index });
-    Ok(Replayed { voters, position, damage, failures })
+    Ok(Replayed { voters, position, damage, failures, may_be_altered })
 }
 
-/// Whether the log confirms the position in a damaged snapshot. A wrong one would hide entries.
+/// Whether the position in a damaged snapshot is plausible. A wrong one hides entries, and goes
+/// unnoticed if the log has it with the same term.
 fn is_continued_by(meta: &SnapshotMeta, entries: &[Entry]) -> bool {
     let Some(last) = meta.last_log_id else { return false };
-    let confirms =
-        |entry: &Entry| entry.log_id.index.checked_sub(last.index).is_some_and(|it| it <= 1);
 
-    entries.is_empty() || entries.iter().any(confirms)
+    match entries.iter().find(|entry| entry.log_id.index >= last.index) {
+        Some(entry) => entry.log_id == last || entry.log_id.index - last.index == 1,
+        None => entries.is_empty(),
+    }
 }
 
 fn restore_snapshot(

@@ -38,23 +38,19 @@ impl<'a> Chunk<'a> {
 pub(super) fn read(snapshot: &[u8]) -> State {
     let mut state = State::default();
     let mut rest = read_changes(snapshot, &mut state);
-    let last_run = Some(state.next_run().0 - 1).filter(|run| *run > 0).unwrap_or(u32::MAX.into());
     let mut seen = HashSet::new();
 
-    while !rest.is_empty() {
-        let chunk = Chunk::at(rest);
-        let is_boundary = |at: &usize| {
-            rest.get(*at..).is_some_and(|next| next.is_empty() || Chunk::at(next).is_some())
-        };
-        let next_known = || (1..rest.len()).find(|at| is_of_known_job(&rest[*at..], &state));
+    // If the counters are lost, any plausible number may be that of a task.
+    let counted = state.next_run().0 - 1;
+    let last_run = RunId(if counted > 0 { counted } else { u32::MAX.into() });
 
-        let end = chunk.as_ref().map(|chunk| chunk.length).filter(is_boundary);
-        let end = end.or_else(next_known).unwrap_or(rest.len());
+    while !rest.is_empty() {
+        let end = chunk_end(rest, &state);
 
         // A wrong length would otherwise give this job the tasks of one whose name is lost.
-        let own_end = chunk.map_or(end, |chunk| chunk.length.min(end));
+        let own_end = Chunk::at(rest).map_or(end, |chunk| chunk.length.min(end));
         let stored = rest.get(LENGTH_BYTES..own_end).unwrap_or_default();
-        if let Some(rows) = Rows::recover(stored, RunId(last_run), &mut seen) {
+        if let Some(rows) = Rows::recover(stored, last_run, &mut seen) {
             state.apply(Change::Task(TaskChange::Add { rows }));
         }
         rest = &rest[end..];
@@ -62,21 +58,57 @@ pub(super) fn read(snapshot: &[u8]) -> State {
     state
 }
 
+/// The end of the first chunk: by its length if another follows there, or else by the next known job.
+fn chunk_end(bytes: &[u8], state: &State) -> usize {
+    if let Some(chunk) = Chunk::at(bytes)
+        && let Some(next) = bytes.get(chunk.length..)
+        && (next.is_empty() || Chunk::at(next).is_some())
+    {
+        return chunk.length;
+    }
+
+    let next_known = (1..bytes.len()).find(|at| is_of_known_job(&bytes[*at..], state));
+    next_known.unwrap_or(bytes.len())
+}
+
 /// Applies the changes that decode, and returns the bytes after the JSON.
-fn read_changes<'a>(mut rest: &'a [u8], state: &mut State) -> &'a [u8] {
-    while !rest.is_empty() && !is_of_known_job(rest, state) {
-        if let Some(rows) = rest.strip_prefix(JSON_END).filter(|rows| Chunk::at(rows).is_some()) {
+fn read_changes<'a>(snapshot: &'a [u8], state: &mut State) -> &'a [u8] {
+    let mut at = 0;
+
+    while at < snapshot.len() && !is_of_known_job(&snapshot[at..], state) {
+        // More zeros are a lost block within the JSON.
+        if let Some(rows) = snapshot[at..].strip_prefix(JSON_END)
+            && !rows.starts_with(&[0; LENGTH_BYTES])
+        {
             return rows;
         }
 
-        let mut changes = serde_json::Deserializer::from_slice(rest).into_iter::<Change>();
-        let change = rest.starts_with(b"{").then(|| changes.next()?.ok()).flatten();
-        let length = if change.is_some() { changes.byte_offset() } else { 1 };
-
-        change.into_iter().for_each(|change| state.apply(change));
-        rest = &rest[length..];
+        match change_at(snapshot, at) {
+            Some((change, end)) => {
+                state.apply(change);
+                at = end;
+            }
+            None => at += 1,
+        }
     }
-    rest
+    &snapshot[at..]
+}
+
+/// The change that begins at `start`, and its end. It must be in a list, since the body of a task can
+/// look like a change. Damage may have hit one of its sides.
+fn change_at(snapshot: &[u8], start: usize) -> Option<(Change, usize)> {
+    let (before, text) = snapshot.split_at(start);
+    if !text.starts_with(b"{") {
+        return None;
+    }
+
+    let mut changes = serde_json::Deserializer::from_slice(text).into_iter::<Change>();
+    let change = changes.next()?.ok()?;
+    let end = start + changes.byte_offset();
+
+    let continues_list = before.ends_with(b"},") || before.ends_with(b":[");
+    let is_continued = snapshot[end..].starts_with(b",{") || snapshot[end..].starts_with(JSON_END);
+    (continues_list || is_continued).then_some((change, end))
 }
 
 fn is_of_known_job(bytes: &[u8], state: &State) -> bool {
@@ -136,5 +168,21 @@ mod tests {
             large_losses += usize::from(lost > Some(2));
         }
         assert!(large_losses < intact.len() / 20, "{large_losses} of {}", intact.len());
+    }
+
+    #[test]
+    fn the_body_of_a_task_is_not_applied_as_a_change() {
+        let (_, intact) = snapshot();
+        let json_end = intact.windows(JSON_END.len()).position(|it| it == JSON_END).unwrap();
+
+        for at in json_end..intact.len() {
+            for length in [1, 16] {
+                let mut bytes = intact.clone();
+                bytes[at..intact.len().min(at + length)].fill(0xff);
+
+                let state = read(&bytes);
+                assert!(JOBS.iter().all(|job| state.job(job).is_some()), "{length} bytes at {at}");
+            }
+        }
     }
 }

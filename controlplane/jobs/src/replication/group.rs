@@ -252,11 +252,11 @@ impl StateMachine for JobsMachine {
 
     fn restore_despite_damage(&mut self, snapshot: &[u8]) -> bool {
         let state = super::damaged_snapshot::read(snapshot);
-        let is_used = state != State::default();
+        let has_restored = state != State::default();
 
         // The next change has the epoch, and a wrong one would void it.
         *self.committed() = CommittedState { epoch: 0, state: Arc::new(state) };
-        is_used
+        has_restored
     }
 
     /// Restored tasks share their log entries with a change that 0.4.0 does not know.

@@ -62,7 +62,9 @@ impl ReadableLog {
         let mut fail = |error| self.failures.push(format!("{}: {error}", path.display()));
 
         let Readable { bytes, error } = readable::read(path).map_err(&mut fail).ok()?;
-        error.into_iter().for_each(fail);
+        if let Some(error) = error {
+            fail(error);
+        }
         Some(bytes)
     }
 

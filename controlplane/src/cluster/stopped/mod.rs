@@ -77,6 +77,8 @@ struct StoredMember {
     saved: Option<Saved>,
     authorities: Vec<Authority>,
     replicated: Option<Replicated>,
+    /// Whether `replicated` comes from a snapshot with a wrong checksum.
+    may_be_altered: bool,
     voters: Vec<NodeId>,
     jobs: Option<StoredJobs>,
     job_log: Option<LogPosition>,
@@ -94,9 +96,7 @@ impl StoredState {
 
         let served = stored_file::read(&directory.join(CONFIGURATION), CONFIGURATION);
         let served: Option<ConfigState> = state.checked(Part::Configuration, served).flatten();
-        let logged = state.replicated().map(|it| ConfigState::clone(&it.configuration));
-        // Of equal revisions the file wins, since a damaged snapshot may be altered.
-        state.configuration = logged.into_iter().chain(served).max_by_key(ConfigState::revision);
+        state.configuration = state.choose_configuration(served);
 
         // An unfinished leave may have replaced the node's own log by a copy of the cluster's.
         let unfinished = state.member.as_ref().and_then(|_| archive::find_unfinished(directory));
@@ -133,6 +133,28 @@ impl StoredState {
         self.member.as_ref()?.replicated.as_ref()
     }
 
+    /// The newer one of the Raft log's configuration and `served`, that of the file. A damaged
+    /// snapshot never replaces the file.
+    fn choose_configuration(&mut self, served: Option<ConfigState>) -> Option<ConfigState> {
+        let logged = self.replicated().map(|it| ConfigState::clone(&it.configuration));
+        let Some(served) = served else { return logged };
+        let Some(newer) = logged.filter(|it| it.revision() > served.revision()) else {
+            return Some(served);
+        };
+
+        if !self.member.as_ref().is_some_and(|member| member.may_be_altered) {
+            return Some(newer);
+        }
+
+        let message = format!(
+            "revision {} comes from a damaged snapshot, so revision {} is used",
+            newer.revision(),
+            served.revision()
+        );
+        self.add_damage(Part::Cluster, vec![message]);
+        Some(served)
+    }
+
     fn read_member(&mut self) -> StoredMember {
         let directory = self.directory.clone();
         let owner = files::number(&directory).ok();
@@ -155,6 +177,7 @@ impl StoredState {
         });
         if let Some((replicated, replayed)) = config {
             member.replicated = Some(replicated);
+            member.may_be_altered = replayed.may_be_altered;
             member.voters = replayed.voters;
         }
 
@@ -231,5 +254,45 @@ fn has_files(dir: &Path) -> bool {
     match std::fs::read_dir(dir) {
         Ok(mut files) => files.next().is_some(),
         Err(error) => error.kind() == std::io::ErrorKind::PermissionDenied,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use documents::configuration::{Change, DocumentChange};
+    use documents::resources::Key;
+
+    use super::*;
+
+    fn first_revision() -> ConfigState {
+        let key = Key { kind: "Secret".into(), namespace: "default".into(), name: "a".into() };
+        let change = Change {
+            base: 0,
+            id: 0,
+            at_ms: 0,
+            by: String::new(),
+            from: String::new(),
+            what: String::new(),
+            documents: vec![DocumentChange::to(key, String::from("{}").into())],
+        };
+
+        let mut configuration = ConfigState::default();
+        configuration.write(change).expect("the first change");
+        configuration
+    }
+
+    #[test]
+    fn a_damaged_snapshot_does_not_replace_an_intact_configuration() {
+        for (may_be_altered, revision) in [(false, 1), (true, 0)] {
+            let configuration = first_revision().into();
+            let replicated = Some(Replicated { configuration, ..Replicated::default() });
+            let member = StoredMember { replicated, may_be_altered, ..StoredMember::default() };
+            let mut state = StoredState { member: Some(member), ..StoredState::default() };
+
+            let chosen = state.choose_configuration(Some(ConfigState::default()));
+            assert_eq!(chosen.map(|it| it.revision()), Some(revision));
+            assert_eq!(state.unreadable().len(), usize::from(may_be_altered));
+            assert!(state.choose_configuration(None).is_some(), "without the file it is used");
+        }
     }
 }
