@@ -8,15 +8,35 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Space that stays free for a small snapshot, and for the segment that records the purge.
+use crate::log_file::MIN_SEGMENT_BYTES;
+
+/// Space that entries leave free for a small snapshot, and for the segment that records the purge.
 const RESERVED_BYTES: u64 = 256 << 10;
 /// How long a rejection is reported. A leader repeats its message sooner.
 const REPORT_TIME: Duration = Duration::from_secs(10);
+/// How long heartbeats are rejected after entries. A leader that needs this voter would otherwise
+/// report a quorum while nothing commits. It repeats entries within a second.
+const HEARTBEAT_REJECTION_TIME: Duration = Duration::from_secs(2);
+/// The longest wait of a leader before it sends a rejected snapshot again.
+pub(crate) const MAX_SNAPSHOT_DELAY: Duration = Duration::from_secs(5);
 
 /// The free space of the file system with `dir`; `u64::MAX` if it reports no sizes.
 pub(crate) fn available_bytes(dir: &Path) -> u64 {
     let volume = rustix::fs::statvfs(dir).ok().filter(|volume| volume.f_blocks > 0);
-    volume.map_or(u64::MAX, |it| it.f_bavail.saturating_mul(it.f_frsize))
+    let Some(volume) = volume else { return u64::MAX };
+
+    // Root may use the reserved blocks.
+    let is_root = rustix::process::geteuid().is_root();
+    let blocks = if is_root { volume.f_bfree } else { volume.f_bavail };
+    blocks.saturating_mul(volume.f_frsize)
+}
+
+/// A message of the leader, with the bytes that it adds to the disk.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Message {
+    Heartbeat,
+    Entries(u64),
+    Snapshot(u64),
 }
 
 /// Checks the free space, and remembers the latest rejection.
@@ -24,24 +44,40 @@ pub(crate) fn available_bytes(dir: &Path) -> u64 {
 pub(crate) struct SpaceCheck(Mutex<Option<Instant>>);
 
 impl SpaceCheck {
-    /// Checks that `bytes` more fit into `dir`.
-    pub(crate) fn admit(&self, dir: &Path, bytes: usize) -> io::Result<()> {
-        if available_bytes(dir) >= bytes as u64 + RESERVED_BYTES {
-            *self.rejected_at() = None;
+    /// Checks that `message` fits into `dir`.
+    pub(crate) fn admit(&self, dir: &Path, message: Message) -> io::Result<()> {
+        let now = Instant::now();
+        let is_reported = self.has_rejected_within(REPORT_TIME, now);
+        if self.admits(message, || available_bytes(dir), now) {
             return Ok(());
         }
 
         let error = no_space(dir);
-        if self.error(dir).is_none() {
+        if !is_reported {
             tracing::error!("{error}; the leader retries until it succeeds");
         }
-        *self.rejected_at() = Some(Instant::now());
         Err(error)
+    }
+
+    fn admits(&self, message: Message, available: impl FnOnce() -> u64, now: Instant) -> bool {
+        let needed = match message {
+            Message::Heartbeat => return !self.has_rejected_within(HEARTBEAT_REJECTION_TIME, now),
+            Message::Entries(bytes) => bytes + RESERVED_BYTES,
+            Message::Snapshot(bytes) => bytes + MIN_SEGMENT_BYTES as u64,
+        };
+
+        let fits = available() >= needed;
+        *self.rejected_at() = (!fits).then_some(now);
+        fits
     }
 
     /// The error of a recent rejection.
     pub(crate) fn error(&self, dir: &Path) -> Option<io::Error> {
-        self.rejected_at().filter(|at| at.elapsed() < REPORT_TIME).map(|_| no_space(dir))
+        self.has_rejected_within(REPORT_TIME, Instant::now()).then(|| no_space(dir))
+    }
+
+    fn has_rejected_within(&self, period: Duration, now: Instant) -> bool {
+        self.rejected_at().is_some_and(|at| now.duration_since(at) < period)
     }
 
     fn rejected_at(&self) -> MutexGuard<'_, Option<Instant>> {
@@ -52,4 +88,38 @@ impl SpaceCheck {
 fn no_space(dir: &Path) -> io::Error {
     let cause = io::Error::from(rustix::io::Errno::NOSPC);
     io::Error::new(cause.kind(), format!("cannot write the Raft log in {}: {cause}", dir.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const AVAILABLE: u64 = 200 << 10;
+
+    #[test]
+    fn the_space_that_entries_leave_takes_a_small_snapshot() {
+        let admits = |message| SpaceCheck::default().admits(message, || AVAILABLE, Instant::now());
+
+        assert!(!admits(Message::Entries(200)));
+        assert!(admits(Message::Snapshot(2 << 10)));
+        assert!(!admits(Message::Snapshot(AVAILABLE)), "the purge needs a segment");
+    }
+
+    #[test]
+    fn heartbeats_are_rejected_while_entries_are() {
+        let check = SpaceCheck::default();
+        let start = Instant::now();
+        let admits = |message, seconds| {
+            check.admits(message, || AVAILABLE, start + Duration::from_secs(seconds))
+        };
+
+        assert!(admits(Message::Heartbeat, 0));
+        assert!(!admits(Message::Entries(200), 0));
+        assert!(!admits(Message::Heartbeat, 1));
+        assert!(admits(Message::Heartbeat, 2), "a new leader begins without entries");
+
+        assert!(!admits(Message::Entries(200), 3));
+        assert!(admits(Message::Snapshot(200), 3));
+        assert!(admits(Message::Heartbeat, 3));
+    }
 }

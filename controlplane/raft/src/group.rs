@@ -24,7 +24,7 @@ use super::machine::{Machine, StateMachine};
 use super::network::{APPEND, Dialer, Raft, SNAPSHOT, respond};
 use super::reversion::{Floor, lift_floors};
 use super::types::{Command, NodeId, TypeConfig};
-use crate::disk_space::SpaceCheck;
+use crate::disk_space::{Message, SpaceCheck};
 use crate::peer::{CallRejection, Caller, Endpoint, Service};
 use crate::storage_health::StorageHealth;
 
@@ -176,22 +176,26 @@ impl Group {
     /// retried.
     pub fn failure(&self) -> Option<String> {
         let stopped = self.status().failed.map(|reason| format!("{reason}; restart the node"));
-        stopped.or_else(|| self.write_error())
+        let lacks_space = || self.space.error(&self.dir).map(|error| error.to_string());
+
+        stopped.or_else(|| self.write_error()).or_else(lacks_space)
     }
 
     /// Checks that the disk has room for a message of the leader.
     fn check_space(&self, call: u8, bytes: usize) -> std::io::Result<()> {
-        let has_entries = call == APPEND && bytes > MAX_HEARTBEAT_BYTES;
-        let needs_space = call == SNAPSHOT || has_entries && !self.files.0.has_room_for(bytes);
-
-        if needs_space { self.space.admit(&self.dir, bytes) } else { Ok(()) }
+        let message = match call {
+            SNAPSHOT => Message::Snapshot(bytes as u64),
+            APPEND if bytes <= MAX_HEARTBEAT_BYTES => Message::Heartbeat,
+            APPEND if !self.files.0.has_room_for(bytes) => Message::Entries(bytes as u64),
+            _ => return Ok(()),
+        };
+        self.space.admit(&self.dir, message)
     }
 
-    /// The error of a failed log or snapshot write that this node or the leader still retries, if any.
-    /// [`Self::stop`] does not return until a write of this node succeeds.
+    /// The error of a failed log or snapshot write that is still being retried, if any. [`Self::stop`]
+    /// does not return until that write succeeds.
     pub fn write_error(&self) -> Option<String> {
-        let lacks_space = || self.space.error(&self.dir).map(|error| error.to_string());
-        self.log_health.error().or_else(|| self.snapshot_health.error()).or_else(lacks_space)
+        self.log_health.error().or_else(|| self.snapshot_health.error())
     }
 
     /// How long the current write of the log has been running; zero without one.

@@ -38,7 +38,7 @@ const SEGMENT_BYTES: usize = 8 << 20;
 const AVAILABLE_PER_SEGMENT: u64 = 16;
 /// Minimum size of a Raft log segment file. It holds 15 small writes, enough for an election and
 /// the first entries after startup.
-const MIN_SEGMENT_BYTES: usize = 64 << 10;
+pub(crate) const MIN_SEGMENT_BYTES: usize = 64 << 10;
 /// Maximum number of bytes that are batched into one write.
 const WRITE_BYTES: usize = 1 << 20;
 /// Maximum payload of one frame, the checksummed unit in which the log file is written.

@@ -18,7 +18,8 @@ use super::machine::Machine;
 use super::snapshot::{self, SnapshotData, SnapshotHandle, split_head};
 use super::types::{LogId, NodeId, TypeConfig, Vote};
 use super::wire::Wire;
-use crate::peer::{Endpoint, rejection_message};
+use crate::disk_space::MAX_SNAPSHOT_DELAY;
+use crate::peer::{Endpoint, rejection_message, time_for};
 use crate::pool::Pool;
 use crate::reversion::Floor;
 
@@ -179,6 +180,13 @@ impl RaftNetworkV2<TypeConfig> for Member {
                     StorageError::read_snapshot(None, TypeConfig::err_from_error(&error))
                 })?;
             let response = self.pool.call_within(SNAPSHOT, &body, option.soft_ttl()).await;
+
+            // A member without room rejects a snapshot only after it has received all of it.
+            if response.as_ref().is_err_and(|error| rejection_message(error).is_some()) {
+                let delay = time_for(body.len()).min(MAX_SNAPSHOT_DELAY);
+                drop(body);
+                tokio::time::sleep(delay).await;
+            }
             decode_response(response).map_err(unreachable)
         };
         tokio::select! {

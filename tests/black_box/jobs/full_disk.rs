@@ -1,5 +1,8 @@
 //! Tests of a job scheduler whose disk is full, or would be filled by tasks.
 
+use std::path::Path;
+use std::process::Command;
+
 use rustix::process::Signal;
 use support::commands::{apply, apply_soon, must, must_soon, run_with};
 use support::http_node::Folder;
@@ -53,9 +56,8 @@ fn tasks_leave_room_for_keys_and_are_cancelled_on_a_full_volume() {
         }
         must_soon(node.admin, &["job", "enqueue", "mail", "--delay", "1d", "--body", "first"]);
 
-        let tasks = format!("{{\"delay\": \"1d\", \"body\": \"{}\"}}\n", "x".repeat(100_000));
-        let enqueue =
-            || run_with(node.admin, &["job", "enqueue", "mail", "-f", "-"], &tasks.repeat(10));
+        let tasks = megabyte_of_tasks();
+        let enqueue = || run_with(node.admin, &["job", "enqueue", "mail", "-f", "-"], &tasks);
         let refused = std::iter::repeat_with(enqueue).take(40).find(|output| !output.good);
         let error = refused.expect("tasks stop before the volume is full").err;
         assert!(error.contains("has no room beyond"), "{error}");
@@ -79,6 +81,23 @@ fn tasks_leave_room_for_keys_and_are_cancelled_on_a_full_volume() {
     }
 }
 
+/// The input of `job enqueue -f` for delayed tasks.
+pub(crate) fn megabyte_of_tasks() -> String {
+    format!("{{\"delay\": \"1d\", \"body\": \"{}\"}}\n", "x".repeat(100_000)).repeat(10)
+}
+
+fn job_log_has(data_dir: &Path, text: &str) -> bool {
+    let mut grep = Command::new("grep");
+    grep.args(["-rqF", text]).arg(data_dir.join("raft/jobs"));
+    grep.status().expect("run").success()
+}
+
+/// Waits until the job log in `data_dir` has a disk limit for `node`.
+pub(crate) fn await_stored_limit(data_dir: &Path, node: u64) {
+    let key = format!(r#"\"{node}\":"#);
+    eventually("the limit is stored", SOON, || job_log_has(data_dir, &key));
+}
+
 /// Three voters, of which node 3 has a small disk. It is paused, and its limit is stored.
 struct SmallMember {
     nodes: Vec<Node>,
@@ -94,32 +113,37 @@ impl SmallMember {
         apply_soon(nodes[0].admin, &command("mail", "", "true"));
         must_soon(nodes[0].admin, &["job", "enqueue", "mail", "--delay", "1d"]);
 
-        eventually("the limit is stored", SOON, || {
-            let mut grep = std::process::Command::new("grep");
-            grep.args(["-rqF", r#"{\"3\":"#]).arg(dir.path("a/raft/jobs"));
-            grep.status().expect("run").success()
-        });
+        await_stored_limit(&dir.path("a"), 3);
         nodes[2].signal(Signal::STOP);
         Self { nodes, disk, dir }
     }
 
     /// Enqueues a megabyte at a time, and returns the error that ends it.
     fn fill_with_tasks(&self) -> String {
-        let tasks = format!("{{\"delay\": \"1d\", \"body\": \"{}\"}}\n", "x".repeat(100_000));
+        let tasks = megabyte_of_tasks();
         let args = ["job", "enqueue", "mail", "-f", "-"];
-        let enqueue = || run_with(self.nodes[0].admin, &args, &tasks.repeat(10));
+        let enqueue = || run_with(self.nodes[0].admin, &args, &tasks);
 
         let mut errors = std::iter::repeat_with(enqueue).take(40).map(|output| output.err);
         errors.find(|error| error.contains("no room")).expect("tasks stop before 40 MB")
     }
 
+    /// Resumes the small member with room for a small snapshot, but for no entries.
+    fn resume_with_full_disk(&self) {
+        let placeholder = self.dir.path("c/placeholder");
+        std::fs::write(&placeholder, vec![1; 200 << 10]).expect("write");
+        self.disk.fill();
+        std::fs::remove_file(placeholder).expect("remove");
+
+        self.nodes[2].signal(Signal::CONT);
+        eventually("the tasks do not fit", SOON, || {
+            self.nodes[2].output().contains("No space left")
+        });
+    }
+
     fn await_task_on_small_disk(&self, id: &str) {
         must_soon(self.nodes[0].admin, &["job", "enqueue", "mail", "--delay", "1d", "--id", id]);
-        eventually("the small member has caught up", SOON, || {
-            let mut grep = std::process::Command::new("grep");
-            grep.args(["-rqF", id]).arg(self.dir.path("c/raft/jobs"));
-            grep.status().expect("run").success()
-        });
+        eventually("the small member has caught up", SOON, || job_log_has(&self.dir.path("c"), id));
     }
 }
 
@@ -140,15 +164,27 @@ fn a_stopped_member_limits_tasks_and_is_freed_by_their_cancellation() {
     assert!(error.contains("the disk of node 3 has no room"), "{error}");
 
     // Other files leave less room than the limit has promised.
-    let placeholder = small.dir.path("c/placeholder");
-    std::fs::write(&placeholder, vec![1; 1 << 20]).expect("write");
-    small.disk.fill();
-    std::fs::remove_file(placeholder).expect("remove");
-    small.nodes[2].signal(Signal::CONT);
-    eventually("the tasks do not fit", SOON, || small.nodes[2].output().contains("No space left"));
+    small.resume_with_full_disk();
 
     must_soon(small.nodes[0].admin, &["job", "cancel", "--all", "mail"]);
     small.await_task_on_small_disk("after-the-cancellation");
+}
+
+#[test]
+#[ignore = "all: slow, needs root"]
+fn a_voter_that_rejects_entries_does_not_count_towards_the_quorum() {
+    let small = SmallMember::new();
+    small.fill_with_tasks();
+    small.resume_with_full_disk();
+
+    small.nodes[1].signal(Signal::KILL);
+    eventually("requests fail for lack of a quorum", SOON, || {
+        let output = run_with(small.nodes[0].admin, &["job", "pause", "mail"], "");
+        !output.good && output.err.contains("quorum")
+    });
+
+    small.disk.free();
+    small.await_task_on_small_disk("after-the-repair");
 }
 
 /// The size of the log of jobs, as the node's budgets have it.

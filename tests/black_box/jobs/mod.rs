@@ -4,7 +4,7 @@ mod clock_steps;
 pub(crate) mod cluster;
 mod containers;
 mod drain_timeout;
-mod full_disk;
+pub(crate) mod full_disk;
 mod generated_clients;
 mod light_workers;
 mod neighbours;

@@ -2,6 +2,7 @@
 
 pub(crate) mod alerts;
 mod architectures;
+mod bad_blocks;
 mod budgets;
 mod command_log;
 pub(crate) mod data_directory;
@@ -20,6 +21,7 @@ mod problems;
 pub(crate) mod released;
 pub(crate) mod released_additions;
 pub(crate) mod released_catalog;
+mod released_disk_limits;
 mod released_jobs;
 mod released_moves;
 mod released_recovery;

@@ -60,7 +60,7 @@ impl Garbage {
 
         let deleted = self.max_task_bytes - log.task_bytes;
         is_tight && frees(min_share(volume))
-            || log.exceeds_member && frees(MIN_GARBAGE_FOR_MEMBER)
+            || log.exceeds_member && frees(MIN_GARBAGE_FOR_MEMBER.max(log.bytes / 4))
             || deleted >= MIN_DELETED_BYTES.max(log.task_bytes)
     }
 
@@ -94,6 +94,20 @@ mod tests {
         assert_eq!(limit(volume(100, 50, 75), 30), 3, "keys have grown");
         assert_eq!(limit(volume(10_000, 4_000, 6_768), 0), 250, "keys lack their reserve");
         assert_eq!(limit(volume(10_000, 0, 6_768), 0), 4);
+    }
+
+    #[test]
+    fn a_log_is_compacted_for_a_member_if_that_frees_a_quarter() {
+        let mut garbage = Garbage::default();
+        let compactions = [30, 32, 39, 41].map(|megabytes: u64| {
+            let log = LogSize { bytes: megabytes << 20, task_bytes: 0, exceeds_member: true };
+            if megabytes == 30 {
+                garbage.reset(log);
+            }
+            garbage.needs_compaction(log, &volume(9_000, 8_000, 800))
+        });
+
+        assert_eq!(compactions, [false, false, false, true]);
     }
 
     #[test]

@@ -131,10 +131,12 @@ pub enum TaskError {
     JobFull { job: JobName, used: Usage, max: Usage },
     #[error("all jobs together may have {} tasks with {} MiB, and have {used}", max.tasks, max.bytes >> 20)]
     TableFull { used: Usage, max: Usage },
-    #[error("the scheduler's node has no memory left; `corelane status --budgets` shows its use")]
+    #[error(
+        "the scheduler's node has no memory left; `corelane status --budgets` shows its use. A stopped node limits tasks until it is removed"
+    )]
     OutOfMemory,
     #[error(
-        "the disk of {node} has no room beyond {used}; `corelane status --budgets` shows its use"
+        "the disk of {node} has no room beyond {used}; `corelane status --budgets` shows its use. A stopped node limits tasks until it is removed"
     )]
     OutOfDisk { node: WorkerId, used: Usage },
     #[error("run {} was a task that is deleted, with its body; enqueue it again with a new ID, or free its ID with `corelane job purge JOB ID`", .0.0)]
