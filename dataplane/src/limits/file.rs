@@ -54,8 +54,10 @@ impl<'a> Record<'a> {
         Nanos(now_us.saturating_sub(self.saved_us).saturating_mul(1_000))
     }
 
-    /// The record with its times moved by `step_us`.
-    fn shifted(self, step_us: i64) -> Self {
+    /// The record with its times moved by `step_us`, but not past `now_us`: a record from before the
+    /// clock went wrong needs no correction.
+    fn shifted(self, step_us: i64, now_us: u64) -> Self {
+        let step_us = step_us.min(now_us as i64 - self.saved_us as i64);
         let saved_us = self.saved_us.saturating_add_signed(step_us);
         Self { saved_us, expires_us: self.expires_us.saturating_add_signed(step_us), ..self }
     }
@@ -211,7 +213,7 @@ fn write(path: &Path, saves: &mpsc::Receiver<Save>) -> bool {
         match saves.recv_timeout(if was_failing { RETRY_INTERVAL } else { Duration::MAX }) {
             Ok(save) if records.len() < MAX_UNWRITTEN_BYTES => {
                 if save.stepped_us != stepped_us {
-                    records = shift(&records, save.stepped_us - stepped_us);
+                    records = shift(&records, save.stepped_us - stepped_us, save.now_us);
                     stepped_us = save.stepped_us;
                     open = None;
                 }
@@ -251,11 +253,11 @@ fn write(path: &Path, saves: &mpsc::Receiver<Save>) -> bool {
     records.is_empty() && !has_dropped
 }
 
-fn shift(records: &[u8], step_us: i64) -> Vec<u8> {
+fn shift(records: &[u8], step_us: i64, now_us: u64) -> Vec<u8> {
     let mut shifted = Vec::new();
     let mut rest = records;
     while let Some((record, after)) = Record::decode(rest) {
-        record.shifted(step_us).encode(&mut shifted);
+        record.shifted(step_us, now_us).encode(&mut shifted);
         rest = after;
     }
     shifted
@@ -265,7 +267,7 @@ fn shift(records: &[u8], step_us: i64) -> Vec<u8> {
 fn compact(path: &Path, now_us: u64, step_us: i64) -> io::Result<(File, usize)> {
     let mut bytes = MAGIC.to_vec();
     let before_step_us = now_us.saturating_add_signed(-step_us);
-    read(path, before_step_us, |record| record.shifted(step_us).encode(&mut bytes))?;
+    read(path, before_step_us, |record| record.shifted(step_us, now_us).encode(&mut bytes))?;
 
     let new = AtomicFile::create(path, PRIVATE)?;
     new.file().write_all(&bytes)?;
@@ -303,5 +305,16 @@ mod tests {
             assert_eq!(ages, [at(3, 0).mono]);
         }
         fs::remove_dir_all(dir).unwrap();
+    }
+
+    #[test]
+    fn the_correction_of_a_slow_clock_moves_no_record_into_the_future() {
+        let saved_us = 20_000 * HOUR_US;
+        let now_us = saved_us + HOUR_US;
+        let record = Record { saved_us, expires_us: saved_us + HOUR_US, name: b"", state: b"" };
+
+        let shifted = record.shifted(10_000 * HOUR_US as i64, now_us);
+        assert_eq!(shifted.saved_us, now_us);
+        assert_eq!(shifted.expires_us, now_us + HOUR_US);
     }
 }

@@ -43,7 +43,9 @@ impl Saves {
     }
 
     pub(super) fn write_if_due(&mut self, now: Now) {
-        self.file.iter_mut().for_each(|file| file.follow_clock(now));
+        if let Some(file) = &mut self.file {
+            file.follow_clock(now);
+        }
 
         if self.deadline().is_some_and(|due| now.mono >= due) {
             self.write(now);
@@ -77,7 +79,9 @@ impl Saves {
     /// Writes the remaining records, and waits until the quota file is on disk. Returns whether
     /// the file has all records.
     pub(super) fn close_file(&mut self, now: Now) -> bool {
-        self.file.iter_mut().for_each(|file| file.follow_clock(now));
+        if let Some(file) = &mut self.file {
+            file.follow_clock(now);
+        }
         self.write(now);
         self.file.take().is_some_and(QuotaFile::close)
     }
