@@ -238,6 +238,11 @@ impl Cluster {
         reports.values().any(|report| report.is_none_or(|report| report.has_keys))
     }
 
+    /// The placement of the cache, if that has several replica sets.
+    pub(crate) fn sharded_map(&self) -> Option<ReplicaMap> {
+        self.member.replica_map().filter(ReplicaMap::is_sharded)
+    }
+
     /// Whether the last change of the Keyspace has ended replication.
     pub(crate) fn is_cache_split(&self) -> bool {
         let state = self.member.replicated.borrow();

@@ -33,10 +33,16 @@ impl Observations {
             // The majority accepts this node's certificate.
             let cut_off = nodes.iter().filter(|node| node.silent.is_some()).filter(rejects_dates);
             problems.extend(cut_off.map(|node| skew(&node.name, far_off())));
-        } else if 2 * nodes.iter().filter(is_voter).filter(rejects_dates).count() > voters {
-            problems.extend(self.own_name.as_ref().map(|name| skew(name, far_off())));
+            return;
+        }
 
-            // The usual remedy ends with starting a new cluster.
+        let rejecting = nodes.iter().filter(is_voter).filter(rejects_dates).count();
+        if 2 * rejecting > voters {
+            problems.extend(self.own_name.as_ref().map(|name| skew(name, far_off())));
+        }
+
+        // The usual remedy ends with starting a new cluster.
+        if rejecting > 0 {
             for problem in problems.iter_mut().filter(|it| it.kind == kinds::NO_QUORUM.name) {
                 problem.remedy = CORRECT_CLOCKS.into();
             }

@@ -88,7 +88,7 @@ kinds! {
     JOB_FAILED "job_failed" Warning: "Read `corelane job logs RUN`, and repeat the run with `corelane job run --again RUN`.";
     JOB_ABSENT "job_absent" Warning: "Load its document again, or drop its state with `corelane job forget JOB`.";
     JOB_SCHEDULE_HELD "job_schedule_held" Warning: "Once the clock is right, run `corelane job release`. With `--dry-run` it only prints which runs may then repeat.";
-    JOB_TASKS_HELD "job_tasks_held" Warning: "Once the clock is right, `corelane job release --tasks` starts all such tasks. To keep the delay of one, delete it with `corelane job purge JOB ID`, and enqueue it again.";
+    JOB_TASKS_HELD "job_tasks_held" Warning: "Once the clock is right, `corelane job release --tasks` starts all such tasks at once, whatever their delay. To keep the delay of one, delete it with `corelane job purge JOB ID`, and enqueue it again.";
     JOB_TASKS_FAILING "job_tasks_failing" Warning: "Repair the handler, and end the backoff with `corelane job retry JOB`. `maxActiveRuns` protects a handler that times out, and `queue.maxLostAttempts` stops a task that ends its workers.";
     JOB_HANDLER_OVERLOADED "job_handler_overloaded" Warning: "Set the job's `maxActiveRuns` to the number of tasks that its handler serves at a time.";
     JOB_HOLDS_SLOTS "job_holds_slots" Warning: "Repair the handler, set the job's `maxActiveRuns` or a shorter `timeout`, or add workers. Other jobs have only the spare slots.";

@@ -9,12 +9,14 @@ mod clocks;
 mod kinds;
 mod node;
 mod precautions;
+mod replica_sets;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
 use std::panic::resume_unwind;
 
+use base::replica_map::ReplicaMap;
 use raft::peer::HandshakeFault;
 
 use super::{ControlPlane, small_replicas};
@@ -75,6 +77,8 @@ struct Observations {
     handshake_faults: BTreeMap<String, HandshakeFault>,
     /// Whether the last change of the Keyspace has ended replication.
     is_cache_split: bool,
+    /// The placement of the cache, if that has several replica sets.
+    sharded_map: Option<ReplicaMap>,
     /// The name of this node, if it was removed from its cluster.
     removed_node: Option<String>,
     /// The name of this node, if its initial peers belong to another cluster.
@@ -116,6 +120,7 @@ impl ControlPlane {
             rejected_node: self.cluster.get().and_then(rejected),
             handshake_faults: self.cluster.get().map(Cluster::handshake_faults).unwrap_or_default(),
             is_cache_split: self.cluster.get().is_some_and(Cluster::is_cache_split),
+            sharded_map: self.cluster.get().and_then(Cluster::sharded_map),
             removed_node: self.cluster.get().filter(|it| it.is_removed()).map(Cluster::own_name),
             replaced_node: self
                 .cluster
@@ -181,6 +186,10 @@ impl Observations {
         }
         self.blame_expired_certificate(&mut problems);
         self.blame_clocks(&mut problems);
+        // Without a leader, the sets may have changed, and their nodes may only be cut off.
+        if let Some(map) = self.sharded_map.as_ref().filter(|_| self.status.stale.is_none()) {
+            replica_sets::add_unavailable(map, &mut problems);
+        }
         let mut problems = limit_each_kind(problems);
         problems.sort_by_key(|problem| problem.severity);
         problems

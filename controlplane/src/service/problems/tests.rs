@@ -1,5 +1,6 @@
 //! Tests of the thresholds of problems, and of their order.
 
+use base::replica_map::ReplicaSet;
 use serde_json::{Value, json};
 
 use super::*;
@@ -211,4 +212,48 @@ fn the_last_listed_problem_of_a_kind_counts_the_others() {
     assert_eq!(listed.len(), MAX_PER_KIND);
     assert_eq!(listed[18].cause, "held");
     assert_eq!(listed[19].cause, "held (at least 3 more of this kind are not listed)");
+}
+
+/// Three voters, of which those in `down` are silent.
+fn voters(down: &[u64]) -> Observations {
+    let mut seen = Observations::default();
+
+    for number in 1..=3 {
+        let silent = down.contains(&number).then_some("silent for 3 s");
+        let status =
+            json!({"name": number.to_string(), "role": "voter", "serves": 0, "silent": silent});
+        seen.status.nodes.push(serde_json::from_value(status).unwrap());
+    }
+    seen
+}
+
+#[test]
+fn a_wrong_clock_is_corrected_before_a_new_cluster_is_advised() {
+    let mut seen = voters(&[2, 3]);
+    seen.status.stale = Some("no leader is known".into());
+    assert!(seen.problems()[0].remedy.contains("new cluster"));
+
+    seen.handshake_faults.insert("2".into(), HandshakeFault::Dates);
+    assert_eq!(seen.problems()[0].kind, "no_quorum");
+    assert_eq!(seen.problems()[0].remedy, CORRECT_CLOCKS);
+}
+
+#[test]
+fn a_replica_set_without_a_running_copy_is_named() {
+    let spec =
+        serde_json::from_value(json!({"primaries": 2, "replicas": 1, "acknowledge": "replicas"}))
+            .unwrap();
+    let mut map = ReplicaMap::new(1, spec, ReplicaSet::new(2, 1));
+    map.sets[0].in_sync.insert(3, 1);
+    map.sets.push(ReplicaSet::new(1, 1));
+
+    let unavailable = |down: &[u64]| {
+        let seen = Observations { sharded_map: Some(map.clone()), ..voters(down) };
+        let problems = seen.problems().into_iter().filter(|it| it.kind == "cache_unavailable");
+        problems.map(|it| it.subject).collect::<Vec<_>>()
+    };
+
+    assert_eq!(unavailable(&[2, 3]), ["Replica set 1"]);
+    assert!(unavailable(&[2]).is_empty(), "node 3 can take over");
+    assert!(unavailable(&[1]).is_empty(), "the second set has no slots yet");
 }
