@@ -325,7 +325,7 @@ pub(crate) enum JobCommand {
         #[command(flatten)]
         server: Server,
     },
-    /// Continue the schedules that wait because the clock was ahead, and print which runs may repeat.
+    /// Continue the schedules and tasks that wait because the clock was ahead, and print which runs may repeat.
     Release {
         /// Only this job. Default: all jobs, or those of the namespace.
         job: Option<String>,

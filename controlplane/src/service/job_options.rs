@@ -15,7 +15,7 @@ impl ControlPlane {
         let feature = [JOB_OPTIONS, JOB_PIPELINES, TASKS]
             .into_iter()
             .find(|it| it.level >= level)
-            .unwrap_or(QUEUES);
+            .unwrap_or(Feature { level, ..QUEUES });
         let cluster = self.cluster().map_err(|error| JobError::unavailable(error.to_string()))?;
         let raised = cluster.map_or(Ok(()), |cluster| cluster.require_feature(feature, false));
         raised.map_err(|error| {

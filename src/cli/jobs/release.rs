@@ -14,7 +14,8 @@ pub(super) fn run(request: &ReleaseRequest, server: &Server) -> Result<(), Failu
     let mut is_first = true;
 
     loop {
-        let response = client::request(&client, &JobRequest::Release(request.clone()))?;
+        let response = client::request(&client, &JobRequest::Release(request.clone()));
+        let response = response.map_err(explain_old_release)?;
         let JobResponse { released, .. } = response;
         let Released { schedules, held_tasks } = released.unwrap_or_default();
 
@@ -37,6 +38,13 @@ pub(super) fn run(request: &ReleaseRequest, server: &Server) -> Result<(), Failu
         }
         is_first = false;
     }
+}
+
+fn explain_old_release(error: String) -> String {
+    if error.contains("unknown variant `release`") {
+        return "this node or the scheduler's runs an older release; upgrade it first".into();
+    }
+    error
 }
 
 fn describe_tasks(job: &str, count: usize, request: &ReleaseRequest) -> String {

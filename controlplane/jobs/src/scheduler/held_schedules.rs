@@ -152,10 +152,15 @@ impl Scheduler {
                 && request.namespace.as_deref().is_none_or(|it| it == split_name(job).0)
         };
 
-        let records = self.model.state.records_after("");
-        let ahead = records.filter(|(job, record)| is_ahead(record, now) && is_selected(job));
-        let schedules = ahead.filter_map(|(job, _)| self.plan_release(job, now));
-        let schedules: Vec<_> = schedules.take(MAX_RELEASED).collect();
+        let plan = |job: &str| is_selected(job).then(|| self.plan_release(job, now))?;
+        let schedules = match &only {
+            Some(job) => Vec::from_iter(plan(job)),
+            None => {
+                let records = self.model.state.records_after("");
+                let ahead = records.filter(|(_, record)| is_ahead(record, now));
+                ahead.filter_map(|(job, _)| plan(job)).take(MAX_RELEASED).collect()
+            }
+        };
 
         let tasks = self.held_tasks(is_selected, now);
         let held_tasks = tasks.iter().map(|(job, runs)| (job.to_string(), runs.len())).collect();

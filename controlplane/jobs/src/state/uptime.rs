@@ -47,8 +47,10 @@ fn gap(pair: &[Period]) -> i64 {
 /// like downtime, so a later step back takes that much of it away.
 fn downtime_between(periods: &[Period]) -> i64 {
     let step = |pair: &[Period]| gap(pair) - pair[1].downtime;
+    // Steps that cancel each other, such as one forward and its correction, refute nothing.
     let set_back = -periods.windows(2).map(step).sum::<i64>();
 
+    // The downtime that steps back have taken away. Each concerns only what was before it.
     let mut later_steps = 0;
     let mut refuted = 0;
     for pair in periods.windows(2).rev() {
@@ -112,8 +114,9 @@ impl Uptime {
     }
 
     fn close_shortest_gap(&mut self) {
-        let gap = |index: &usize| self.periods[*index].start.abs_diff(self.periods[index - 1].end);
-        let Some(index) = (1..self.periods.len()).min_by_key(gap) else { return };
+        let distance =
+            |index: &usize| self.periods[*index].start.abs_diff(self.periods[index - 1].end);
+        let Some(index) = (1..self.periods.len()).min_by_key(distance) else { return };
 
         let later = self.periods.remove(index);
         let earlier = &mut self.periods[index - 1];
