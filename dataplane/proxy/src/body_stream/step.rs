@@ -130,8 +130,7 @@ impl Responder<'_> {
         let step = self.with_stream(|stream, out| {
             if let Some(encoding) = stream.parked.take() {
                 let encoder = out.services.encoders.take_for_one_step(encoding);
-                stream.filter =
-                    Some(BodyFilter::Compress(encoder.ok_or(ProxyError::EncodingFailed)?));
+                stream.filter = Some(BodyFilter::Compress(encoder));
                 return stream.copy_piece(out);
             }
             if stream.is_reading || !out.is_client_ready() {

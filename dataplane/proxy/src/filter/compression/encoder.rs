@@ -37,6 +37,8 @@ const MAX_BLOCK_BYTES: usize = 32 << 10;
 const OUTPUT_BYTES: usize = 16 << 10;
 /// Estimated time of a call of an encoder, apart from its input.
 const CALL_NS: u64 = 5_000;
+/// Estimated time of the first call for a body, which allocates or clears the encoder's tables.
+const SETUP_NS: u64 = 40_000;
 
 /// Compresses one body.
 pub(crate) struct Encoder {
@@ -47,10 +49,11 @@ pub(crate) struct Encoder {
     is_unused: bool,
 }
 
+/// The states of zstd and gzip are created by the first step, so that their creation counts against the
+/// quota.
 enum Codec {
-    Zstd(CCtx<'static>),
+    Zstd(Option<CCtx<'static>>),
     Brotli(Box<BrotliEncoderStateStruct<MeteredAllocator>>),
-    /// Created by the first step, so that clearing its tables counts against the quota.
     Gzip(Option<Box<Deflate>>),
 }
 
@@ -116,11 +119,14 @@ impl EncoderPool {
 
     /// An encoder for a response that has had one, and will return this one at once. So it may exceed
     /// the pool's limit.
-    pub(crate) fn take_for_one_step(&mut self, encoding: Encoding) -> Option<Encoder> {
+    pub(crate) fn take_for_one_step(&mut self, encoding: Encoding) -> Encoder {
         let encoder = self.take_idle(encoding).or_else(|| self.create(encoding));
         self.unused = self.unused.min(self.idle.len());
 
-        encoder.or_else(|| Encoder::new(encoding).inspect(|_| self.bytes += memory_bytes(encoding)))
+        encoder.unwrap_or_else(|| {
+            self.bytes += memory_bytes(encoding);
+            Encoder::new(encoding)
+        })
     }
 
     fn take_idle(&mut self, encoding: Encoding) -> Option<Encoder> {
@@ -132,9 +138,8 @@ impl EncoderPool {
         while self.bytes + memory_bytes(encoding) > MAX_POOL_BYTES {
             self.bytes -= memory_bytes(self.idle.pop()?.encoding());
         }
-        let encoder = Encoder::new(encoding)?;
         self.bytes += memory_bytes(encoding);
-        Some(encoder)
+        Some(Encoder::new(encoding))
     }
 
     pub(crate) fn put(&mut self, mut encoder: Encoder) {
@@ -160,15 +165,9 @@ impl EncoderPool {
 }
 
 impl Encoder {
-    fn new(encoding: Encoding) -> Option<Self> {
+    fn new(encoding: Encoding) -> Self {
         let codec = match encoding {
-            Encoding::Zstd => {
-                let mut context = CCtx::try_create()?;
-                for parameter in ZSTD_PARAMETERS {
-                    context.set_parameter(parameter).ok()?;
-                }
-                Codec::Zstd(context)
-            }
+            Encoding::Zstd => Codec::Zstd(None),
             Encoding::Brotli => {
                 let mut state =
                     Box::new(BrotliEncoderStateStruct::new(MeteredAllocator::default()));
@@ -177,7 +176,7 @@ impl Encoder {
             }
             Encoding::Gzip => Codec::Gzip(None),
         };
-        Some(Self { codec, unflushed_bytes: 0, is_unused: true })
+        Self { codec, unflushed_bytes: 0, is_unused: true }
     }
 
     pub(crate) fn is_flushed(&self) -> bool {
@@ -204,7 +203,9 @@ impl Encoder {
 
         self.unflushed_bytes = 0;
         match &mut self.codec {
-            Codec::Zstd(context) => context.reset(ResetDirective::SessionOnly).is_ok(),
+            Codec::Zstd(context) => {
+                context.iter_mut().all(|it| it.reset(ResetDirective::SessionOnly).is_ok())
+            }
             Codec::Brotli(_) => false,
             Codec::Gzip(deflate) => {
                 deflate.iter_mut().for_each(|deflate| deflate.reset());
@@ -220,17 +221,25 @@ impl Encoder {
         mut flush: Flush,
         out: &mut Vec<u8>,
     ) -> Result<(), ProxyError> {
-        let estimated_ns = estimated_ns(self.encoding(), input.len());
-        // The quota's clock starts at a `spend`, so only one on each side can measure a slow step.
-        base::spend(estimated_ns / 2);
-
-        self.is_unused = false;
         self.unflushed_bytes += input.len();
         let is_block_full =
             self.unflushed_bytes >= MAX_BLOCK_BYTES && self.encoding() != Encoding::Gzip;
         if flush == Flush::No && is_block_full {
             flush = Flush::Sync;
         }
+
+        // zstd only collects its input until the block ends.
+        let compressed_bytes = match (self.encoding(), flush) {
+            (Encoding::Zstd, Flush::No) => 0,
+            (Encoding::Zstd, _) => self.unflushed_bytes,
+            _ => input.len(),
+        };
+        let setup_ns = if self.is_unused { SETUP_NS } else { 0 };
+        let estimated_ns = setup_ns + estimated_ns(self.encoding(), compressed_bytes);
+        // The quota's clock starts at a `spend`, so only one on each side can measure a slow step.
+        base::spend(estimated_ns / 2);
+
+        self.is_unused = false;
         if flush != Flush::No {
             self.unflushed_bytes = 0;
         }
@@ -253,6 +262,10 @@ impl Codec {
     fn call(&mut self, input: &[u8], flush: Flush, output: &mut [u8]) -> Option<Progress> {
         match self {
             Self::Zstd(context) => {
+                let context = match context {
+                    Some(context) => context,
+                    None => context.insert(zstd_context()?),
+                };
                 let directive = match flush {
                     Flush::No => ZSTD_EndDirective::ZSTD_e_continue,
                     Flush::Sync => ZSTD_EndDirective::ZSTD_e_flush,
@@ -310,6 +323,14 @@ impl Codec {
     }
 }
 
+fn zstd_context() -> Option<CCtx<'static>> {
+    let mut context = CCtx::try_create()?;
+    for parameter in ZSTD_PARAMETERS {
+        context.set_parameter(parameter).ok()?;
+    }
+    Some(context)
+}
+
 impl std::fmt::Debug for Encoder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Encoder({})", self.encoding().name())
@@ -363,7 +384,7 @@ mod tests {
                 decode(encoding, &out) == [b"data: 1\n\n", &noise[..]].concat(),
                 "{encoding:?}"
             );
-            if let Codec::Zstd(context) = &encoder.codec {
+            if let Codec::Zstd(Some(context)) = &encoder.codec {
                 assert!(context.sizeof() <= memory_bytes(encoding), "{}", context.sizeof());
             }
             pool.put(encoder);
@@ -376,7 +397,7 @@ mod tests {
         let mut random = Random::new(1);
         // From no matches at all to as many short ones as possible.
         for alphabet in [256, 16, 4, 2, 1] {
-            let mut encoder = Encoder::new(Encoding::Brotli).unwrap();
+            let mut encoder = Encoder::new(Encoding::Brotli);
             for _ in 0..48 {
                 let piece: Vec<u8> =
                     (0..8 << 10).map(|_| (random.next() % alphabet) as u8).collect();
@@ -401,7 +422,7 @@ mod tests {
         }
 
         let is_used_up_by_one_step = |clock| {
-            let mut encoder = Encoder::new(Encoding::Brotli).unwrap();
+            let mut encoder = Encoder::new(Encoding::Brotli);
             quota::with_quota(Quota { time: Quota::DEFAULT_TIME, clock }, || {
                 encoder.encode(&[0; 6_000], Flush::Finish, &mut Vec::new()).unwrap();
                 quota::is_used_up()
@@ -410,6 +431,22 @@ mod tests {
 
         assert!(!is_used_up_by_one_step(Clock::Estimates));
         assert!(is_used_up_by_one_step(Clock::Monotonic(read_slow_clock)));
+    }
+
+    #[test]
+    fn the_setup_and_the_end_of_a_zstd_block_count_against_the_quota() {
+        let mut encoder = EncoderPool::default().take(Encoding::Zstd).unwrap();
+        assert!(matches!(encoder.codec, Codec::Zstd(None)));
+
+        let mut spent_by = |input: &[u8], flush| {
+            quota::with_quota(Quota { time: Quota::DEFAULT_TIME, clock: Clock::Estimates }, || {
+                encoder.encode(input, flush, &mut Vec::new()).unwrap();
+                quota::spent().0
+            })
+        };
+
+        assert_eq!(spent_by(&[0; 30_000], Flush::No), SETUP_NS + CALL_NS);
+        assert_eq!(spent_by(&[], Flush::Finish), estimated_ns(Encoding::Zstd, 30_000));
     }
 
     #[test]
