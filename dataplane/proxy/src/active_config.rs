@@ -129,8 +129,7 @@ pub struct ActiveConfig {
     /// Whether any rule has a request script, or a missing filter that may be one.
     pub(super) has_request_scripts: bool,
     pub(super) escaped_paths: EscapedPaths,
-    /// The exact paths of the rules that may refuse requests, or have policies.
-    pub(super) guarded_exact_paths: std::collections::HashSet<Box<[u8]>>,
+    pub(super) named_siblings: crate::policy::named_siblings::NamedSiblings,
     /// Whether any rule has `decodePath`.
     pub(super) has_path_decoding: bool,
     /// Whether the node has `--preserve-path`.

@@ -193,6 +193,7 @@ impl FilterRuntime {
         let is_delayed = matches!(cx.resume, Resume::Delayed);
         let Filtering { plan, backend, passed, state, .. } = filtering;
         state.has_pending_dry_runs = cx.exchange.holdings.dry_runs.has_pending();
+        state.sibling.is_exempt = cx.served.named_siblings.is_empty();
 
         for filter in plan.chain(*backend).take(count).skip(*passed) {
             let verdict = match filter {
@@ -319,7 +320,7 @@ fn check_chosen_file(cx: &mut PhaseContext<'_>, state: &mut FilterState) -> Resu
         paths.add_file(cx.served, cx.routed.path, request, file_path);
     }
 
-    if !sibling.path.is_empty() {
+    if cx.served.named_siblings.contains(&sibling.path) {
         sibling.is_closed = !AccessCheck::new(cx).allows_sibling(&sibling.path);
 
         let paths = cx.exchange.holdings.dry_runs.paths();

@@ -3,11 +3,9 @@
 
 #![forbid(unsafe_code)]
 
-use std::collections::HashSet;
-
 use routing::config::access::Access;
 use routing::config::reroute_filters::{Visibility, namespace_of};
-use routing::config::{CompiledConfig, PortId, RuleId};
+use routing::config::{PortId, RuleId};
 use routing::route::aliases::{Alias, escaped, escaped_punctuation};
 use routing::route::{self, RouteMatch};
 
@@ -15,7 +13,6 @@ use crate::ActiveConfig;
 use crate::auth::AuthPlan;
 use crate::filter::FilterPlan;
 use crate::matching::Forwarded;
-use crate::policy::rule_plan::RulePlan;
 use crate::reroute::Trail;
 
 /// The punctuation that a URL may contain only as an escape.
@@ -28,9 +25,6 @@ pub(crate) enum Spelling {
     OfRequest,
     /// A route with escapes, which may belong to another host.
     OfRoute,
-    /// An exact route, which may belong to another host, and to whose path the request adds a slash.
-    /// Only some backends ignore that slash, so the reading is judged like a built path.
-    WithoutLastSlash,
 }
 
 /// Matches one request with other paths.
@@ -51,34 +45,12 @@ pub(crate) struct TakenReading {
     pub(crate) keeps_spelling: bool,
 }
 
-/// The exact paths of the rules that may refuse requests, or have policies. None ends with a slash.
-pub(crate) fn guarded_exact_paths(
-    config: &CompiledConfig,
-    plans: &[RulePlan],
-) -> HashSet<Box<[u8]>> {
-    let is_guarded = |rule: RuleId| {
-        let plan = plans[rule.0 as usize].filters.as_ref();
-
-        config.rule(rule).backends().len() == 0
-            || plan.is_some_and(|plan| plan.may_refuse || plan.has_policies())
-    };
-
-    let rows = config.route_rows().filter(|row| row.path_type == "Exact" && is_guarded(row.rule));
-    rows.filter(|row| !row.path.ends_with('/')).map(|row| row.path.as_bytes().into()).collect()
-}
-
 impl ActiveConfig {
     /// Whether the normalized `path` may have other readings.
     #[inline]
     pub(crate) fn has_readings(&self, path: &[u8]) -> bool {
         !Alias::of(path).is_empty()
             || !self.escaped_paths.is_empty() && self.escaped_paths.respell(path).next().is_some()
-            || self.without_last_slash(path).is_some()
-    }
-
-    #[inline]
-    fn without_last_slash<'p>(&self, path: &'p [u8]) -> Option<&'p [u8]> {
-        path.strip_suffix(b"/").filter(|path| self.guarded_exact_paths.contains(*path))
     }
 
     /// Passes each reading of `path` to `visit`, until that fails. `alias` is a scratch buffer.
@@ -88,27 +60,24 @@ impl ActiveConfig {
         alias: &mut Vec<u8>,
         mut visit: impl FnMut(&[u8], Spelling) -> Result<(), E>,
     ) -> Result<(), E> {
-        let mut visit_both = |reading: &[u8], spelling| {
-            if reading != path {
-                visit(reading, spelling)?;
-            }
-            let shorter = self.without_last_slash(reading);
-            shorter.map_or(Ok(()), |it| visit(it, Spelling::WithoutLastSlash))
-        };
-        let mut visit_spellings = |decoded: &[u8]| {
-            visit_both(decoded, Spelling::OfRequest)?;
-            self.escaped_paths
-                .respell(decoded)
-                .try_for_each(|it| visit_both(&it, Spelling::OfRoute))
-        };
-
-        match Alias::of(path) {
-            [] => visit_spellings(path),
-            aliases => aliases.iter().try_for_each(|kind| {
-                kind.write(path, alias);
-                visit_spellings(alias)
-            }),
+        let aliases = Alias::of(path);
+        if aliases.is_empty() {
+            return self
+                .escaped_paths
+                .respell(path)
+                .try_for_each(|it| visit(&it, Spelling::OfRoute));
         }
+
+        for kind in aliases {
+            kind.write(path, alias);
+            if alias != path {
+                visit(alias, Spelling::OfRequest)?;
+            }
+
+            let mut spellings = self.escaped_paths.respell(alias).filter(|it| it != path);
+            spellings.try_for_each(|it| visit(&it, Spelling::OfRoute))?;
+        }
+        Ok(())
     }
 }
 
@@ -118,10 +87,10 @@ impl PathMatcher<'_> {
         &self,
         path: &[u8],
         alias: &mut Vec<u8>,
-        mut visit: impl FnMut(&[u8], Spelling) -> Result<(), E>,
+        mut visit: impl FnMut(&[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
         self.served.try_readings(path, alias, |reading, spelling| {
-            if self.is_relevant(reading, spelling) { visit(reading, spelling) } else { Ok(()) }
+            if self.is_relevant(reading, spelling) { visit(reading) } else { Ok(()) }
         })
     }
 
@@ -131,16 +100,8 @@ impl PathMatcher<'_> {
         let has_escapes = |found: RouteMatch| {
             found.path(&self.served.config).windows(3).any(|it| escaped_punctuation(it).is_some())
         };
-        let is_exact = |found: RouteMatch| {
-            found.path(&self.served.config) == reading
-                && !self.is_matched_by(found.rule, &[reading, b"/"].concat())
-        };
 
-        match spelling {
-            Spelling::OfRequest => true,
-            Spelling::OfRoute => self.find(reading).is_some_and(has_escapes),
-            Spelling::WithoutLastSlash => self.find(reading).is_some_and(is_exact),
-        }
+        spelling == Spelling::OfRequest || self.find(reading).is_some_and(has_escapes)
     }
 
     /// The rule that the request would match with `path`.
@@ -233,9 +194,8 @@ impl PathMatcher<'_> {
         let keeps_parameters = !self.may_forward(matched) && has_parameters(path);
 
         let mut taken: Option<TakenReading> = None;
-        let _ = self.try_readings(path, &mut Vec::new(), |reading, spelling| {
-            let is_possible = spelling != Spelling::WithoutLastSlash
-                && (!keeps_parameters || has_parameters(reading));
+        let _ = self.try_readings(path, &mut Vec::new(), |reading| {
+            let is_possible = !keeps_parameters || has_parameters(reading);
             let found = self.find(reading).filter(|found| is_possible && may_take(found.rule));
             let Some(found) = found else { return Ok(()) };
 

@@ -35,11 +35,11 @@ use crate::backend::share::IdleCount;
 use crate::backend::target::AddressText;
 use crate::filter::{FilterPlan, PlanInputs};
 use crate::observe::request_counts::CountRegistry;
-use crate::path_readings::guarded_exact_paths;
 use crate::policy::destinations::named_rule_keys;
 use crate::policy::ledger::LimitTag;
 use crate::policy::limit_headers::{self, QuotaWindow};
 use crate::policy::limit_plan::LimitPlan;
+use crate::policy::named_siblings::NamedSiblings;
 use crate::policy::rule_plan::RulePlan;
 
 /// Assigns a slot (node-wide number) to each endpoint in use. Owned by the control thread.
@@ -323,7 +323,7 @@ impl EndpointRegistry {
             || (0..config.rules()).any(|n| config.rule(RuleId(n)).backends().len() == 0);
         let has_request_scripts = filters.clone().any(|it| it.has_request_scripts());
         let escaped_paths = EscapedPaths::of(&config);
-        let guarded_exact_paths = guarded_exact_paths(&config, &rule_plans);
+        let named_siblings = NamedSiblings::of(&config, &rule_plans);
         let named_rule_keys = named_rule_keys(&config, &rule_plans);
         let has_path_decoding =
             filters.clone().any(|it| it.options.path_decoding != PathDecoding::Never);
@@ -358,7 +358,7 @@ impl EndpointRegistry {
             has_guards,
             has_request_scripts,
             escaped_paths,
-            guarded_exact_paths,
+            named_siblings,
             has_path_decoding,
             preserves_all_paths: inputs.preserves_paths,
             has_named_rules,

@@ -68,7 +68,7 @@ impl<'a> Walk<'a> {
             self.history.dry_runs.paths.add_file(self.served, self.query.path, request, file_path);
         }
 
-        if !sibling.path.is_empty() {
+        if self.served.named_siblings.contains(&sibling.path) {
             let path = &sibling.path;
             let source = PathSource::Rewrite { is_literal: true };
             let verdict = self.judge_paths(place, source, |paths, check| {

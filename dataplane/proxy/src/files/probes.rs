@@ -89,7 +89,12 @@ impl Reuse {
                     return Some(Self::IfCurrent(probes));
                 }
                 Check::Current | Check::Changed => return None,
-                Check::Inconclusive => probes.resolve_links(),
+                Check::Inconclusive => {
+                    let has_links = probes.resolve_links();
+                    if !has_links && result.is_err() {
+                        return None;
+                    }
+                }
             }
         }
         result.is_ok().then_some(Self::Unchecked)
@@ -189,11 +194,11 @@ impl Probes {
     }
 
     /// Gives each symbolic link a probe of its own, and brings all paths into the kernel's cache. It
-    /// blocks.
+    /// blocks, and returns whether it has found a link.
     ///
     /// `RESOLVE_CACHED` follows no link whose access time is due for an update, which on a read-only
     /// mount it always is.
-    fn resolve_links(&mut self) {
+    fn resolve_links(&mut self) -> bool {
         let mut links: Vec<Probe> = Vec::new();
 
         for probe in self.0.iter_mut().filter(|it| !matches!(it.expected, Expected::Link(_))) {
@@ -203,7 +208,10 @@ impl Probes {
                 }
             }
         }
+
+        let has_links = !links.is_empty();
         self.0.append(&mut links);
+        has_links
     }
 }
 
@@ -227,7 +235,13 @@ impl Probe {
     }
 
     fn check(&self) -> Check {
-        let holds = match (self.resolve_cached(), self.expected) {
+        let mut resolved = self.resolve_cached();
+        // A mount anywhere on the machine can spoil one attempt, which would hide a new index file.
+        if matches!((resolved, self.expected), (Err(Errno::AGAIN), Expected::NoIndex)) {
+            resolved = self.resolve_cached();
+        }
+
+        let holds = match (resolved, self.expected) {
             (Ok(now), Expected::Unchanged(version) | Expected::Link(version)) => now == version,
             (Ok(now), Expected::Inode(version)) => now.is_same_inode(version),
             (Ok(now), Expected::Directory | Expected::NoIndex) => now.is_directory,
@@ -244,8 +258,36 @@ impl Probe {
     /// server.
     fn resolve_cached(&self) -> Result<Version, Errno> {
         let mut flags = OFlags::PATH | OFlags::CLOEXEC;
-        flags.set(OFlags::NOFOLLOW, matches!(self.expected, Expected::Link(_)));
+        flags.set(OFlags::NOFOLLOW, matches!(self.expected, Expected::Link(_) | Expected::NoIndex));
 
         Version::cached(openat2(CWD, &self.path, flags, Mode::empty(), ResolveFlags::CACHED)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn a_link_that_the_kernel_does_not_follow_gets_its_own_probe() {
+        let name = format!("corelane-probes-{}", std::process::id());
+        let dir = std::env::temp_dir().canonicalize().unwrap().join(name);
+        fs::create_dir_all(dir.join("v1")).unwrap();
+        symlink("v1", dir.join("current")).unwrap();
+
+        let mut probes = Probes(vec![Probe::new(dir.join("current"), Expected::Directory)]);
+        assert!(probes.resolve_links());
+        assert!(!probes.resolve_links());
+
+        let paths: Vec<_> = probes.0.iter().map(|probe| probe.path.clone()).collect();
+        assert_eq!(paths, [dir.join("v1"), dir.join("current")]);
+
+        symlink("v2", dir.join("new")).unwrap();
+        fs::rename(dir.join("new"), dir.join("current")).unwrap();
+        assert!(!probes.are_current(|_| true));
+
+        fs::remove_dir_all(dir).unwrap();
     }
 }

@@ -167,7 +167,7 @@ fn a_known_file_shows_each_change() {
 #[test]
 fn the_next_request_sees_each_change() {
     type Change = fn(&Site);
-    let changes: [(&str, Change, &str); 12] = [
+    let changes: [(&str, Change, &str); 13] = [
         ("a", |site| site.write("v1/a", "longer"), "longer gzip"),
         ("a", |site| site.write("v1/a.gz", "other gzip"), "old other gzip"),
         ("a", |site| fs::remove_file(site.dir.join("v1/a.gz")).unwrap(), "old"),
@@ -183,6 +183,7 @@ fn the_next_request_sees_each_change() {
         ("b", |site| site.write("v1/b/file", "new"), "Directory"),
         ("empty/", |site| site.write("v1/empty/second", "index"), "index"),
         ("indexed/", |site| site.write("v1/indexed/first", "first"), "first"),
+        ("indexed/", |site| site.link("v1/indexed/first", "../a"), "old"),
         ("out", |site| site.link("v1/out", "a"), "old"),
     ];
 
@@ -230,16 +231,24 @@ fn a_hit_checks_only_the_sibling_that_it_sends() {
     site.write("v1/a", "old");
     site.write("v1/a.gz", "gzip");
     site.make_known("a");
-    site.look_up("a");
-
-    site.write("v1/a.gz", "other gzip");
-    let plain = site.requester(0).accepting(AcceptEncoding::default());
-    let (lookup, is_immediate) = site.look_up_for("a", plain);
 
     // A mount anywhere on the machine can spoil a check, which then needs a thread.
-    assert_eq!(summary(&lookup), if is_immediate { "old gzip" } else { "old other gzip" });
-    if site.files.known.is_supported() {
-        assert_eq!(summary(&site.look_up("a").0), "old other gzip");
+    let start = Instant::now();
+    for round in 1.. {
+        assert!(start.elapsed() < TIME_LIMIT, "a changed sibling always needs a file thread");
+        let before = summary(&site.look_up("a").0);
+
+        let sibling = "z".repeat(round);
+        site.write("v1/a.gz", &sibling);
+        let plain = site.requester(0).accepting(AcceptEncoding::default());
+        let (lookup, is_immediate) = site.look_up_for("a", plain);
+
+        if site.files.known.is_supported() {
+            assert_eq!(summary(&site.look_up("a").0), format!("old {sibling}"));
+        }
+        if is_immediate {
+            return assert_eq!(summary(&lookup), before);
+        }
     }
 }
 

@@ -255,7 +255,7 @@ impl RequestEdits {
     }
 
     /// Begins further parameters in `fixed_query` with `text`.
-    pub(super) fn add_fixed_query(&mut self, text: &str) {
+    fn add_fixed_query(&mut self, text: &str) {
         if !self.fixed_query.is_empty() {
             self.fixed_query.push(b'&');
         }

@@ -173,8 +173,8 @@ impl Filter {
         !matches!(self, Self::Cache(_) | Self::ErrorPages(_))
     }
 
-    /// Whether the filter may end a request or hand it on. Without any such filter, no path is scanned
-    /// for its readings. A new filter counts until it is listed here.
+    /// Whether the filter may refuse a request because of its path. Without any such filter, no path
+    /// is scanned for its readings. A new filter counts until it is listed here.
     fn may_refuse(&self) -> bool {
         match self {
             Self::Cache(_)

@@ -44,7 +44,7 @@ pub(crate) struct FilterPlan {
     pub(crate) has_filters: bool,
     /// Whether any of these filters has a request hook. Otherwise no context is built for them.
     pub(crate) has_request_hooks: bool,
-    /// Whether any of these filters may end a request or hand it on.
+    /// Whether any of these filters may refuse a request because of its path.
     pub(crate) may_refuse: bool,
     /// Whether the rule or one of its backends has a Cache filter.
     pub(crate) has_cache: bool,

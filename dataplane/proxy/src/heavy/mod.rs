@@ -132,7 +132,7 @@ impl HttpProxy {
         quota::begin_part(light_work);
         self.admit_receives(cx, light_work);
 
-        // Work that is queued again waits for the next turn, so that its output leaves first.
+        // A lane takes no more steps than it has entries now, so that their output leaves first.
         let mut steps = LANES.map(|lane| self.lane_len(lane));
         let mut total: usize = steps.iter().sum();
 

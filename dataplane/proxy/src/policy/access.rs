@@ -39,6 +39,8 @@ struct Enforcer<'a> {
     stage: Stage,
     /// Whether the path may belong to an internal rule, because the client has not chosen it.
     may_be_internal: bool,
+    /// Whether a denial would reject the request, and so belongs in its log line and the metrics.
+    records_denials: bool,
 }
 
 impl<'c, 'a> AccessCheck<'c, 'a> {
@@ -101,11 +103,8 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
     pub(crate) fn allows_sibling(self, path: &[u8]) -> bool {
         let verdict = self.judge_built_path(|paths, alias, enforcer| {
             enforcer.may_be_internal = true;
-            let verdict =
-                paths.of_other_path(path, Scope::NamingPath, alias, |it| enforcer.enforce(it));
-
-            enforcer.exchange.record.denied_by = None;
-            verdict
+            enforcer.records_denials = false;
+            paths.of_other_path(path, Scope::NamingPath, alias, |it| enforcer.enforce(it))
         });
         verdict.is_ok()
     }
@@ -144,8 +143,15 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
         let paths = &JudgedPaths { matcher, rule: routed.rule, trail };
 
         let exchange = &mut *self.cx.exchange;
-        let mut enforcer =
-            Enforcer { paths, routed, exchange, stats, stage, may_be_internal: false };
+        let mut enforcer = Enforcer {
+            paths,
+            routed,
+            exchange,
+            stats,
+            stage,
+            may_be_internal: false,
+            records_denials: true,
+        };
         let verdict = check(paths, text, &mut enforcer);
 
         text.clear();
@@ -199,10 +205,12 @@ impl Enforcer<'_> {
                 continue;
             }
             if !access.is_dry_run {
-                exchange.record.denied_by = Some((plan.clone(), index));
+                if self.records_denials {
+                    exchange.record.denied_by = Some((plan.clone(), index));
+                }
                 return Err(ProxyError::Denied);
             }
-            if exchange.record.dry_run_denied_by.is_none() {
+            if self.records_denials && exchange.record.dry_run_denied_by.is_none() {
                 exchange.record.dry_run_denied_by = Some((plan.clone(), index));
                 self.stats.would_deny.add(1);
                 tracing::debug!(

@@ -17,7 +17,7 @@ use super::destinations::Overlap;
 use crate::auth::AuthPlan;
 use crate::error::ProxyError;
 use crate::filter::RequestScripts;
-use crate::path_readings::{ALWAYS_ESCAPED, PathMatcher, Spelling};
+use crate::path_readings::{ALWAYS_ESCAPED, PathMatcher};
 use crate::reroute::Trail;
 use crate::views::RequestTarget;
 
@@ -78,17 +78,10 @@ impl JudgedPaths<'_> {
         let sent = JudgedPath { rule, scope, path: original, original, is_derived: false };
         check(sent)?;
 
-        self.matcher.try_readings(original, alias, |path, spelling| {
-            let other = self.matcher.rule_of(path).filter(|other| *other != rule);
-            if spelling == Spelling::WithoutLastSlash {
-                return match other.filter(|other| self.is_protected_by(*other, path)) {
-                    Some(rule) => check(JudgedPath { rule, path, is_derived: true, ..sent }),
-                    None => Ok(()),
-                };
-            }
-
+        self.matcher.try_readings(original, alias, |path| {
             check(JudgedPath { path, ..sent })?;
-            match other {
+
+            match self.matcher.rule_of(path).filter(|other| *other != rule) {
                 // The readings were judged before the request was handed to a named rule.
                 Some(rule) => check(JudgedPath { rule, path, is_derived: self.is_named(), ..sent }),
                 None => Ok(()),
@@ -122,7 +115,7 @@ impl JudgedPaths<'_> {
             }
         };
         check_rules(original)?;
-        self.matcher.try_readings(original, alias, |path, _| check_rules(path))
+        self.matcher.try_readings(original, alias, check_rules)
     }
 
     /// Checks the result of a rewrite, whose query can select another rule, too.
@@ -132,10 +125,22 @@ impl JudgedPaths<'_> {
         alias: &mut Vec<u8>,
         check: impl FnMut(JudgedPath<'_>) -> Result<(), ProxyError>,
     ) -> Result<(), ProxyError> {
-        let mut rewritten = *self;
-        rewritten.matcher.request.query = target.query.unwrap_or_default();
+        let rewritten = self.with_query(target.query.unwrap_or_default());
+        let rule_in = |paths: &JudgedPaths<'_>| paths.matcher.rule_of(target.path);
 
-        rewritten.of_other_path(target.path, Scope::All, alias, check)
+        // A rule may drop the parameter by which it has matched, such as a token.
+        let drops_own_query = rewritten.matcher.request.query != self.matcher.request.query
+            && rule_in(self) == Some(self.rule)
+            && rule_in(&rewritten) == rule_in(&self.with_query(b""));
+
+        let paths: &JudgedPaths<'_> = if drops_own_query { self } else { &rewritten };
+        paths.of_other_path(target.path, Scope::All, alias, check)
+    }
+
+    fn with_query<'q>(&'q self, query: &'q [u8]) -> JudgedPaths<'q> {
+        let mut paths = *self;
+        paths.matcher.request.query = query;
+        paths
     }
 
     /// Checks the path by which a FastCGI application routes the request. A rule that routes requests
@@ -167,7 +172,7 @@ impl JudgedPaths<'_> {
         };
 
         check_rules(original)?;
-        self.matcher.try_readings(original, alias, |path, _| check_rules(path))
+        self.matcher.try_readings(original, alias, check_rules)
     }
 
     /// Whether a path belongs to an internal rule, and is hidden from the request.

@@ -18,6 +18,7 @@ pub(super) mod limit_keys;
 pub(super) mod limit_plan;
 pub(super) mod limits;
 pub(super) mod managed_limits;
+pub(crate) mod named_siblings;
 pub(super) mod pending_requests;
 pub(super) mod rule_plan;
 pub(super) mod session;

@@ -1,8 +1,15 @@
-//! The other paths of a static file, for requests and in `corelane explain request`.
+//! The other paths of a static file, for requests and in `corelane explain request`, and its links.
 
+use std::path::PathBuf;
 use std::process::Command;
+use std::time::Duration;
 
-use super::{API_KEY, FILES, FORBIDDEN, KEYS, NOT_FOUND, Stage, policy, route, rule, rule_with};
+use support::small_disk::SmallDisk;
+use support::tools;
+
+use super::{
+    API_KEY, DELIVERED, FILES, FORBIDDEN, KEYS, NOT_FOUND, Stage, policy, route, rule, rule_with,
+};
 
 const GZIP: &str = "Accept-Encoding: gzip";
 
@@ -15,16 +22,29 @@ fn a_closed_sibling_gives_way_to_its_original() {
         route("policy", &[rule_with(guarded, &[FILES], ""), files()]),
         route("hidden", &[rule(r"~.*\.gz", &[NOT_FOUND], ""), files()]),
         route("original", &[rule("/a.sql", &[FORBIDDEN], ""), files()]),
+        route(
+            "assets",
+            &[rule(r"~.*\.js", &[FILES], ""), rule_with("name: guarded", &[FILES], "")],
+        ),
+        route("access", &[rule_with("name: guarded", &[FILES], "")]),
         policy("policy", "AuthPolicy", API_KEY),
+        policy("assets", "AuthPolicy", API_KEY),
+        policy(
+            "access",
+            "AccessPolicy",
+            "defaultAction: Allow, rules: [{action: Deny, paths: [/c.css.gz]}]",
+        ),
         KEYS.into(),
     ];
-    let stage = Stage::new(&["/a.sql", "/a.sql.gz", "/b.js", "/b.js.gz"]);
+    let stage = Stage::new(&["/a.sql", "/a.sql.gz", "/b.js", "/b.js.gz", "/c.css", "/c.css.gz"]);
     let mut sites = stage.start(&documents);
 
     for (site, target, expected, explanation) in [
         ("closed", "/a.sql", "/a.sql", "/a.sql.gz is closed"),
         ("closed", "/b.js", "/b.js.gz", "answered with a file"),
         ("policy", "/a.sql", "/a.sql", "/a.sql.gz is closed"),
+        ("access", "/c.css", "/c.css", "/c.css.gz is closed"),
+        ("assets", "/b.js", "/b.js.gz", "answered with a file"),
         ("hidden", "/a.sql", "/a.sql.gz", "answered with a file"),
         ("original", "/a.sql.gz", "403", "403 Forbidden"),
     ] {
@@ -44,5 +64,39 @@ fn a_closed_sibling_gives_way_to_its_original() {
 
         assert!(text.contains(explanation), "{site} {target}: {text}");
         assert_eq!(text.contains("is closed"), expected == target, "{site} {target}: {text}");
+    }
+}
+
+/// A mount point that is unmounted on drop.
+struct Mount(PathBuf);
+
+impl Drop for Mount {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
+    }
+}
+
+#[test]
+#[ignore = "ci: needs root"]
+fn the_next_request_sees_a_changed_link_on_a_read_only_mount() {
+    let stage = Stage::new(&[]);
+    let releases = stage.dir.path("releases");
+    let _disk = SmallDisk::new(&releases, 1);
+
+    let view = Mount(stage.dir.path("empty"));
+    let mut mount = Command::new("mount");
+    mount.args(["-o", "bind,ro"]).args([&releases, &view.0]);
+    tools::must(&mut mount, Duration::from_secs(60));
+
+    let files = FILES.replace("$ROOT", "$EMPTY/current");
+    let mut sites = stage.start(&[route("site", &[rule("/", &[&files], "")])]);
+
+    for release in ["v1", "v2", "v3"] {
+        std::fs::create_dir(releases.join(release)).unwrap();
+        stage.dir.write(&format!("releases/{release}/a"), &format!("{DELIVERED}{release}"));
+
+        std::os::unix::fs::symlink(release, releases.join("next")).unwrap();
+        std::fs::rename(releases.join("next"), releases.join("current")).unwrap();
+        assert_eq!(sites.outcome("site", "/a", ""), release);
     }
 }

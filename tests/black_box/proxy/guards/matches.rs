@@ -3,54 +3,27 @@
 
 use super::ordinary::{Case, check};
 use super::{
-    API_KEY, FILES, FORBIDDEN, NOT_FOUND, Stage, TO_APP, lua, named_rule, policy, regex_rewrite,
-    replace_prefix, route, rule, rule_with,
+    API_KEY, FORBIDDEN, NOT_FOUND, Stage, lua, named_rule, policy, regex_rewrite, replace_prefix,
+    route, rule, rule_with,
 };
 
 fn all() -> String {
     rule("/", &[], "$APP")
 }
 
-fn exact(path: &str, filters: &[&str], backend: &str) -> String {
-    let fields = format!("name: guarded, matches: [{{path: {{type: Exact, value: {path}}}}}]");
-    rule_with(&fields, filters, backend)
-}
-
 #[test]
-fn a_last_slash_passes_no_exact_rule() {
-    let strip = || rule("/en", &[&replace_prefix("/")], "$APP");
-    let exempt = "{type: RequestOptions, requestOptions: {clientPathOnly: true}}";
-    let ok = "{type: DirectResponse, directResponse: {status: 200}}";
-    let add_slash = lua("req.respond(301, '', {Location = '/a/'})");
-    let closed =
-        &[("/a/", "403"), ("//a/", "403"), ("/a%2F", "403"), ("/en/a/", "403"), ("/a/b", "/a/b")];
-    let open = &[("/a/", "/a/")];
+fn a_last_slash_and_the_escapes_of_an_expression_close_no_other_path() {
+    let exact = rule_with("matches: [{path: {type: Exact, value: /a}}]", &[NOT_FOUND], "");
 
-    let cases: [Case; 9] = [
-        ("closed", vec![exact("/a", &[FORBIDDEN], ""), strip(), all()], closed),
-        ("policy", vec![exact("/a", &[], "$APP"), strip(), all()], closed),
-        ("script", vec![exact("/a", &[&lua("req.respond(401)")], "$APP"), strip(), all()], closed),
+    let cases: [Case; 2] = [
+        ("slash", vec![exact, all()], &[("/a", "404"), ("/a/", "/a/")]),
         (
-            "handing-on",
-            vec![
-                exact("/a", &[FORBIDDEN], ""),
-                strip(),
-                rule("/", &[TO_APP], ""),
-                named_rule("app", &[], "$APP"),
-            ],
-            closed,
-        ),
-        ("exempt", vec![exact("/a", &[exempt, FORBIDDEN], ""), all()], open),
-        ("success", vec![exact("/a", &[ok], ""), all()], open),
-        ("add-slash", vec![exact("/a", &[&add_slash], ""), all()], open),
-        ("other-backend", vec![exact("/a", &[], "$OTHER"), all()], open),
-        (
-            "directory",
-            vec![exact("/docs", &[NOT_FOUND], ""), rule("/", &[FILES], "")],
-            &[("/docs/", "/docs/index.html")],
+            "escapes",
+            vec![rule("~.*(%27|%40|%2F|%3B).*", &[FORBIDDEN], ""), all()],
+            &[("/it's", "/it's"), ("/@a/b;c", "/@a/b;c"), ("/it%27s", "403")],
         ),
     ];
-    check(&cases, &["policy", "other-backend"].map(|site| policy(site, "AuthPolicy", API_KEY)));
+    check(&cases, &[]);
 }
 
 #[test]
@@ -75,8 +48,22 @@ fn a_built_query_passes_no_rule_unless_it_is_fixed() {
         ]
     };
     let everywhere = deleting.replace("/api}", "/api/header}");
+    let by_token = "matches: [{path: {value: /files}, queryParams: [{name: token, value: a}]}]";
 
-    let cases: [Case; 4] = [
+    let cases: [Case; 6] = [
+        (
+            "other-script",
+            rules(rule_with(deleting, &[&lua("req.respond(403)")], "$APP")),
+            &[("/do/delete", "403"), ("/do/list", "/api?action=list")],
+        ),
+        (
+            "dropped-token",
+            vec![
+                rule_with(by_token, &[&regex_rewrite("^(/.*)$", "$1?")], "$APP"),
+                rule_with("name: guarded", &[], "$APP"),
+            ],
+            &[("/files/a?token=a", "/files/a"), ("/files/a", "401")],
+        ),
         (
             "closed",
             rules(rule_with(deleting, &[FORBIDDEN], "")),
@@ -98,7 +85,7 @@ fn a_built_query_passes_no_rule_unless_it_is_fixed() {
         ),
         (
             "script",
-            rules(rule_with(&everywhere, &[FORBIDDEN], "")),
+            rules(rule_with(&everywhere, &[], "$APP")),
             &[("/api/header Do: delete", "403"), ("/api/header Do: a", "/api/header?action=a")],
         ),
         (
@@ -107,33 +94,23 @@ fn a_built_query_passes_no_rule_unless_it_is_fixed() {
             &[("/api/reset", "/api/reset?action=delete"), ("/api/reset?action=delete", "403")],
         ),
     ];
-    check(&cases, &[policy("policy", "AuthPolicy", API_KEY)]);
+    check(
+        &cases,
+        &["policy", "script", "dropped-token"].map(|site| policy(site, "AuthPolicy", API_KEY)),
+    );
 }
 
 #[test]
-fn neither_another_match_nor_an_escape_in_an_expression_opens_a_path() {
+fn another_match_of_a_rule_opens_no_path() {
     let both = "matches: [{path: {value: /admin}}, {path: {value: /api}}]";
-    let by_escapes = "name: guarded, \
-        matches: [{path: {type: RegularExpression, value: '/(%40corp|a%5B1%5D)/.*'}}]";
-    let strip = || rule("/api/open", &[&replace_prefix("/")], "$APP");
-    let escapes =
-        &[("/@corp/x", "403"), ("/a[1]/x", "403"), ("/api/open/@corp/x", "403"), ("/@a", "/@a")];
+    let strip = rule("/api/open", &[&replace_prefix("/")], "$APP");
 
-    let cases: [Case; 4] = [
-        (
-            "two-matches",
-            vec![rule_with(both, &[FORBIDDEN], ""), strip(), all()],
-            &[("/api/open/admin", "403"), ("/api/open/news", "/news")],
-        ),
-        ("closed", vec![rule_with(by_escapes, &[FORBIDDEN], ""), strip(), all()], escapes),
-        ("policy", vec![rule_with(by_escapes, &[], "$APP"), strip(), all()], escapes),
-        (
-            "escaped-delimiters",
-            vec![rule("~.*(%2F|%3B|%2E).*", &[FORBIDDEN], ""), all()],
-            &[("/a/b.c;d", "/a/b.c;d")],
-        ),
-    ];
-    check(&cases, &[policy("policy", "AuthPolicy", API_KEY)]);
+    let cases: [Case; 1] = [(
+        "two-matches",
+        vec![rule_with(both, &[FORBIDDEN], ""), strip, all()],
+        &[("/api/open/admin", "403"), ("/api/open/news", "/news")],
+    )];
+    check(&cases, &[]);
 }
 
 #[test]

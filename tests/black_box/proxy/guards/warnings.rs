@@ -20,8 +20,12 @@ fn validate_names_refused_rewrites_and_open_guards() {
     let fixed =
         "{type: URLRewrite, urlRewrite: {path: {type: ReplaceFullPath, replaceFullPath: /}}}";
     let guarded = "name: guarded, matches: [{path: {value: /admin}}]";
+    let by_query = "matches: [{path: {value: /api}, queryParams: [{name: action, value: delete}]}]";
+    let to_query = || rule("/do", &[&regex_rewrite("^/do/(.*)$", "/api?action=$1")], "$APP");
 
     let cases = [
+        (vec![rule_with(by_query, &[FORBIDDEN], ""), to_query(), all()], Some("the queries of")),
+        (vec![rule_with(by_query, &[FORBIDDEN], ""), all()], None),
         (vec![strip("$APP"), closed(), all()], Some("can build /admin, which rule")),
         (vec![strip("$OTHER"), closed(), all()], None),
         (vec![strip("$OTHER"), closed()], Some("can build /admin, which rule")),

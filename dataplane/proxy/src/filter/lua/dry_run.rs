@@ -62,8 +62,6 @@ pub(crate) struct ScriptCase<'a> {
     pub(crate) place: ScriptRule,
     /// Whether the script has already changed the path, and must not do so again.
     pub(crate) has_built_path: bool,
-    /// Whether a response below 400 refuses nothing, as for the path without its last slash.
-    pub(crate) may_respond: bool,
 }
 
 /// The result of a script in a dry run.
@@ -131,10 +129,6 @@ impl DryScripts {
             Ok(trial) => trial,
             Err(end) => return end,
         };
-
-        if let Some(status @ ..400) = trial.edits.response_status().filter(|_| case.may_respond) {
-            return ScriptEnd::Applied(Verdict::Respond(status, None));
-        }
 
         let is_new_to_request = case.place == ScriptRule::Other
             && !runs.as_ref().is_some_and(|runs| runs.has_left_with(lua));

@@ -120,12 +120,6 @@ impl ScriptEdits {
         Some(headers.added())
     }
 
-    /// The status of `req.respond`, if the script has called it.
-    pub(super) fn response_status(&self) -> Option<u16> {
-        let Decision::Respond { status, .. } = self.decision else { return None };
-        Some(status)
-    }
-
     /// Whether the script lets the request continue with its path.
     pub(super) fn lets_pass(&self) -> bool {
         matches!(self.decision, Decision::Continue) && self.path.is_empty()

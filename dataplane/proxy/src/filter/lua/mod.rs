@@ -68,8 +68,6 @@ pub(crate) struct Lua {
     pub(super) may_set_path: bool,
     /// The fixed text of each call of `req.set_path`.
     fixed_paths: Vec<String>,
-    /// The fixed text of all calls of `req.set_query`.
-    fixed_query: String,
     pub(super) may_reroute: bool,
     /// The variables that the response script names. Their values are saved for it, since the
     /// request's head is gone by then.
@@ -100,7 +98,6 @@ impl Lua {
             may_reroute: config.may_reroute(),
             may_set_path: config.request.as_deref().is_some_and(|it| it.contains("set_path")),
             fixed_paths: config.request.as_deref().map(fixed_paths).unwrap_or_default(),
-            fixed_query: config.request.as_deref().map(fixed_query).unwrap_or_default(),
             saved_variables: config.response.as_deref().map(named_variables).unwrap_or_default(),
             request: config.request.map(source),
             response: config.response.map(source),
@@ -113,15 +110,15 @@ impl Lua {
         })
     }
 
-    /// Records the fixed text of the path and the query that the script has set. Of the calls that can
-    /// have set the path, the one that leaves most to the client counts.
+    /// Records the fixed text of the path that the script has set. Of the calls that can have set it, the
+    /// one that leaves most to the client counts. The query is the script's own choice, and so is fixed.
     pub(crate) fn set_fixed_target(&self, edits: &mut RequestEdits) {
-        let path = RequestTarget::parse(&edits.target).path;
+        let RequestTarget { path, query } = RequestTarget::parse(&edits.target);
         let texts = self.fixed_paths.iter().map(String::as_bytes);
         let text = texts.filter(|text| path.starts_with(text)).min_by_key(|text| text.len());
 
         text.unwrap_or(b"/").clone_into(&mut edits.fixed_path);
-        edits.add_fixed_query(&self.fixed_query);
+        query.unwrap_or_default().clone_into(&mut edits.fixed_query);
     }
 
     fn request_digest(&self) -> Option<&ScriptDigest> {
@@ -162,15 +159,6 @@ impl Lua {
 fn fixed_paths(script: &str) -> Vec<String> {
     let calls = script.split("set_path").skip(1);
     calls.map(|call| leading_path(call).unwrap_or("/").to_owned()).collect()
-}
-
-/// The arguments of a script's calls of `set_query` as one query, such as `a=1&b=x` for `{a = '1', b = x}`.
-fn fixed_query(script: &str) -> String {
-    let calls = script.split("set_query").skip(1);
-    let arguments: Vec<_> = calls.filter_map(|call| call.split([')', '}']).next()).collect();
-
-    let is_syntax = |it: char| !it.is_ascii_graphic() || "({[]'\"".contains(it);
-    arguments.join("&").replace(is_syntax, "").replace(',', "&")
 }
 
 fn leading_path(call: &str) -> Option<&str> {

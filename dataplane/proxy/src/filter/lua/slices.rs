@@ -10,6 +10,10 @@ use base::time::Nanos;
 
 use crate::exchange::ExchangeId;
 
+/// The most that one slice is charged. A longer one has probably been preempted, and would then wait
+/// until each other script has had as much time.
+const MAX_CHARGE: Nanos = Nanos(5 * Nanos::MILLISECOND.0);
+
 /// The requests whose scripts wait for their next time slice.
 #[derive(Default)]
 pub(super) struct SliceQueue {
@@ -22,7 +26,7 @@ pub(super) struct SliceQueue {
 impl SliceQueue {
     /// Queues a script whose slice `took` this long. It waits until the others have had as much time.
     pub(super) fn push(&mut self, id: ExchangeId, took: Nanos) {
-        let due = self.now.after(took);
+        let due = self.now.after(took.min(MAX_CHARGE));
         let position = self.waiting.partition_point(|(other, _)| *other <= due);
 
         self.waiting.insert(position, (due, id));
@@ -61,5 +65,16 @@ mod tests {
         }
 
         assert_eq!(used, [60_000; 3]);
+    }
+
+    #[test]
+    fn a_preempted_slice_is_not_charged_in_full() {
+        let preempted = ExchangeId { index: 0, generation: 0 };
+        let mut queue = SliceQueue::default();
+
+        queue.push(preempted, Nanos::SECOND);
+        queue.push(ExchangeId { index: 1, generation: 0 }, MAX_CHARGE);
+
+        assert_eq!(queue.pop(), Some(preempted));
     }
 }

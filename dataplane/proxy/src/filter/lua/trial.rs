@@ -16,6 +16,7 @@ use super::replay::{CallLog, CommandMatch, LogAccess, Replay};
 use super::runtime::ScriptRuntime;
 use super::state::RequestScripts;
 use crate::error::ProxyError;
+use crate::policy::named_siblings::has_sibling_extension;
 use crate::rule_phases::PhaseContext;
 use crate::views::ClientRequest;
 
@@ -70,13 +71,16 @@ pub(super) fn may_need_trials(cx: &PhaseContext<'_>) -> bool {
 
         sent != path && (!Alias::of(sent).is_empty() || !is_normal())
     };
+    let may_name_other_file = || {
+        path.ends_with(b"/") || has_sibling_extension(path) || !cx.served.named_siblings.is_empty()
+    };
 
     cx.routed.is_ambiguous
         || cx.routed.is_rerouted
         || cx.routed.is_path_normalized && is_uri_ambiguous()
-        || cx
-            .plan()
-            .is_some_and(|plan| plan.derives_paths || plan.may_reroute || plan.serves_files())
+        || cx.plan().is_some_and(|plan| {
+            plan.derives_paths || plan.may_reroute || may_name_other_file() && plan.serves_files()
+        })
 }
 
 impl ScriptRuntime {

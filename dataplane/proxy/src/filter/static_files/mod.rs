@@ -48,6 +48,8 @@ pub(crate) struct State {
 /// The precompressed sibling that a request would get in place of its file.
 #[derive(Debug, Default)]
 pub(crate) struct Sibling {
+    /// Whether the configuration names no sibling, so that `path` stays empty.
+    pub(crate) is_exempt: bool,
     /// Empty if there is none.
     pub(crate) path: Vec<u8>,
     /// Whether a request for `path` would be refused, so that the original is sent.
@@ -249,7 +251,8 @@ fn write_file_paths(cx: &mut RequestContext<'_>, asset: &Asset) -> bool {
 
     let sibling = &mut cx.state.sibling.path;
     sibling.clear();
-    if !asset.encoded.is_empty()
+    if !cx.state.sibling.is_exempt
+        && !asset.encoded.is_empty()
         && let Some(encoding) = asset.representation(accepted_encodings(&cx.request)).encoding
     {
         sibling.extend_from_slice(if asset.index.is_some() { &cx.state.file_path } else { path });

@@ -16,6 +16,9 @@
 //! A refusal does not count if the same filter also refuses a *baseline*: the path as it was sent, as a
 //! catch-all does, or the fixed text of the rewrite around a neutral name. Policies and the scripts of
 //! other rules get no such exemption. A redirect that only respells a reading is followed.
+//!
+//! The baseline of a built query is its fixed text, for policies and scripts, too. A refused
+//! precompressed sibling gives way to its original.
 
 #![forbid(unsafe_code)]
 
@@ -37,7 +40,7 @@ use crate::error::ProxyError;
 use crate::exchange::{ExchangeId, Wait};
 use crate::files::Lookup;
 use crate::filter::Services;
-use crate::path_readings::{Spelling, has_parameters};
+use crate::path_readings::has_parameters;
 use crate::rule_phases::PhaseContext;
 use crate::views::ClientRequest;
 use paths::Candidate;
@@ -152,7 +155,7 @@ impl DryRuns {
                 }
             };
 
-            // A denial of the path alone is the matter of another dry run than that of the query.
+            // The path has its own dry run, so the denial of a query counts only if the fixed one passes.
             let is_denied = matches!(end, End::Denied(_)) && candidate.queries.is_none();
             let is_passed = match refusal {
                 // A policy that denies a baseline says nothing about the filter in question.
@@ -270,10 +273,7 @@ impl<'a> Subject<'a> {
         if candidate.kind == PathKind::Reading {
             return matcher.rule_of(candidate.path).filter(|_| self.may_deliver(candidate));
         }
-        // A last slash changes the name of a file.
-        let is_other_file =
-            candidate.spelling == Spelling::WithoutLastSlash && self.delivery == Delivery::File;
-        if is_other_file || !served.has_destination(*own) {
+        if !served.has_destination(*own) {
             return None;
         }
 

@@ -104,7 +104,8 @@ pub(super) struct Candidate<'a> {
     pub(super) is_for_own_scripts: bool,
     /// Whether the path is that of a precompressed sibling, whose original can take its place.
     pub(super) is_sibling: bool,
-    /// Set if the dry run is about the query. It then asks no script, and the path is its own baseline.
+    /// Set if the dry run is about the query. It then skips the scripts of the request's rules, and the
+    /// path is its own baseline.
     pub(super) queries: Option<Queries<&'a [u8]>>,
 }
 
@@ -255,12 +256,8 @@ impl OtherPaths {
         let (directory, name) = split_name(path);
         let extensions = &name[name.iter().position(|byte| *byte == b'.').unwrap_or(0)..];
 
-        // The neutral path, such as `/zqxj.js.gz`, is the last of the baselines.
-        let start = self.push_baselines(sent, directory).start;
-        self.push_text(OTHER_NAME);
-        let end = self.push_text(extensions).end;
-
-        let entry = Entry { is_sibling: true, ..Entry::new(PathKind::Built, start..end) };
+        let baselines = self.push_baselines(sent, &[directory, OTHER_NAME, extensions].concat());
+        let entry = Entry { is_sibling: true, ..Entry::new(PathKind::Built, baselines) };
         self.push_with_readings(served, &entry, path);
     }
 
@@ -290,10 +287,12 @@ impl OtherPaths {
         let mut unpassed = (0..).map(|position| position >= self.passed);
         self.entries.retain(|entry| {
             let is_pending = unpassed.next() == Some(true);
-            match entry.queries {
-                _ if entry.is_of_sent_path => is_pending,
-                Some(_) => trail.has_unmatched_path(),
-                None => keeps_built_paths,
+            if entry.is_of_sent_path {
+                is_pending
+            } else if entry.queries.is_some() {
+                trail.has_unmatched_path()
+            } else {
+                keeps_built_paths
             }
         });
         if !keeps_built_paths {
@@ -390,11 +389,7 @@ impl OtherPaths {
     fn push_readings(&mut self, served: &ActiveConfig, entry: &Entry, path: &[u8]) {
         let mut alias = std::mem::take(&mut self.alias);
         let Ok(()) = served.try_readings::<Infallible>(path, &mut alias, |reading, spelling| {
-            let kind = match (entry.kind, spelling) {
-                (PathKind::Reading, Spelling::WithoutLastSlash) => PathKind::Built,
-                (kind, _) => kind,
-            };
-            self.push(&Entry { kind, spelling, ..entry.clone() }, reading);
+            self.push(&Entry { spelling, ..entry.clone() }, reading);
             Ok(())
         });
         self.alias = alias;

@@ -21,7 +21,6 @@ use crate::filter::{
     ScriptEnd, ScriptRule, Services, Verdict, normal_form,
 };
 use crate::observe::request_id::Random;
-use crate::path_readings::Spelling;
 use crate::policy::judged_paths::for_script;
 use crate::reroute::MAX_STEPS;
 use crate::views::{ClientRequest, RequestTarget};
@@ -235,9 +234,11 @@ impl Walk {
             let has_built_path = candidate.builders.contains(&id);
             // A script that has removed a prefix may also have a deny list.
             let is_asked_again = candidate.is_stripped && matches!(filter, Filter::Lua(_));
+            let is_own_query =
+                candidate.queries.is_some() && subject.paths.has_visited(self.place.rule);
             let verdict = match filter {
                 _ if candidate.builder == Some(id) && !is_asked_again => Verdict::Continue,
-                Filter::Lua(_) if candidate.queries.is_some() => Verdict::Continue,
+                Filter::Lua(_) if is_own_query => Verdict::Continue,
                 Filter::Lua(_) => {
                     match self.run_script(subject, filter, candidate, has_built_path, services) {
                         ScriptEnd::Applied(_) if candidate.is_for_own_scripts => Verdict::Continue,
@@ -381,8 +382,7 @@ impl Walk {
         let uri = RequestTarget { path: &uri_path, ..request.uri };
         let request = ClientRequest { path: &path, uri, ..request };
         let kind = candidate.kind;
-        let may_respond = candidate.spelling == Spelling::WithoutLastSlash;
-        let case = ScriptCase { lua, request, kind, place, has_built_path, may_respond };
+        let case = ScriptCase { lua, request, kind, place, has_built_path };
 
         self.scripts.run(cx, &case, &mut self.state, services)
     }

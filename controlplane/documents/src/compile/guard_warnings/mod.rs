@@ -2,19 +2,21 @@
 //!
 //! All of it is an estimate from the fixed parts of paths, patterns and scripts.
 
+mod readings;
+
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 
 use routing::config::access::is_below;
-use routing::config::extension_filters::PathDecoding;
 use routing::config::filters::{Filter, Filters, PathChange, Rewrite};
-use routing::config::reroute_filters::{Otherwise, Reroute, RerouteTarget, TryFiles, Visibility};
+use routing::config::reroute_filters::{Otherwise, RerouteTarget, Visibility};
 use routing::config::template::{Part, Template, Variable};
 use routing::config::{CompiledConfig, RouteRow, RuleId};
 
 use super::destinations::{Destination, DestinationIndex, prefixes_of};
 use crate::resources::model::Id;
 use crate::resources::{Diagnostic, DocumentIndex};
+use readings::QueryBuilders;
 
 /// A warning about a rule of a route.
 #[derive(Clone, Debug)]
@@ -72,13 +74,14 @@ struct Site<'c> {
     config: &'c CompiledConfig,
     filters: &'c BTreeMap<RuleId, Filters>,
     destinations: &'c DestinationIndex<'c>,
-    /// By host and destination. Those of a rule that protects all destinations have none.
+    /// By host and destination. The destination is `None` for a rule that protects all.
     effects: HashMap<(&'c str, Option<Destination<'c>>), RuleEffects<'c>>,
 }
 
 /// Whether a filter is one that these warnings are about. Without any, there are none.
 pub(super) fn may_concern(filter: &Filter) -> bool {
     refuses(filter)
+        || readings::may_build_query(filter)
         || matches!(filter, Filter::StaticFiles(_) | Filter::TryFiles(_))
         || !builders_of(filter).is_empty()
 }
@@ -91,6 +94,7 @@ pub(super) fn guard_warnings<'c>(
     let rows: Vec<_> = config.route_rows().collect();
     let mut site = Site { config, filters, destinations, effects: HashMap::new() };
     rows.iter().for_each(|row| site.add_effects(row));
+    let query_builders = QueryBuilders::of(&site, &rows);
 
     // A rule has a row for each host and match, but gets each warning once.
     let mut warnings = BTreeMap::new();
@@ -103,7 +107,7 @@ pub(super) fn guard_warnings<'c>(
             }
         }
 
-        if let Some(warning) = site.reading_warning(row) {
+        if let Some(warning) = site.reading_warning(row, &query_builders) {
             of_readings.entry(row.rule).or_insert(warning);
         }
 
@@ -326,63 +330,6 @@ impl<'c> Site<'c> {
             self.name(row.rule)
         );
         self.about([row.rule, rule], text)
-    }
-
-    /// The warning for a rule that changes the course of ordinary spellings, because of their readings.
-    fn reading_warning(&self, row: &RouteRow<'_>) -> Option<GuardWarning> {
-        let filters = || self.filters_of(row.rule);
-        let decodes = |filter: &Filter| matches!(filter, Filter::RequestOptions(it) if it.path_decoding != PathDecoding::Never);
-        if self.filters.get(&row.rule)?.visibility() != Visibility::Public || filters().any(decodes)
-        {
-            return None;
-        }
-
-        let name = self.name(row.rule);
-        // A pattern that names a directory below the rule's refuses only the spellings of that.
-        let is_general = |filter: &&Filter| match filter {
-            Filter::Reroute(Reroute { pattern, .. })
-            | Filter::TryFiles(TryFiles { pattern, .. }) => {
-                pattern.as_deref().map_or("", fixed_start).trim_end_matches('/').len()
-                    <= row.path.len()
-            }
-            _ => false,
-        };
-        if filters().filter(is_general).any(|it| self.refuses_by_path(&row.host, it))
-            && self.destinations.reaches_backend(&row.host, row.rule)
-        {
-            let text = format!(
-                "{name} refuses some paths, and so also the requests that a backend may read as one of \
-                 them, such as /a%2Fb or /a/b;c for /a/b"
-            );
-            return Some(self.about([row.rule; 2], text));
-        }
-
-        let serves_files = filters().any(|it| matches!(it, Filter::StaticFiles(_)));
-        if !serves_files || self.config.rule(row.rule).backends().len() > 0 {
-            return None;
-        }
-
-        let mut above = self.destinations.rules_above(&row.host, fixed_start(row.path));
-        let next = above.find(|rule| *rule != row.rule)?;
-        let has_policies = |rule| {
-            self.filters.get(&rule).is_some_and(|it| !it.access.is_empty() || !it.auth.is_empty())
-        };
-
-        let outcome = if self.destinations.reaches_backend(&row.host, row.rule) {
-            (has_policies(next) && !has_policies(row.rule)).then_some(
-                "/a%2Fb, and hands them on as /a/b, since they have missed the policies of",
-            )
-        } else {
-            (row.path_type == "RegularExpression" && !row.path.ends_with(".*"))
-                .then_some("/a.png;jsessionid=1, which then do not reach the backend of")
-        };
-        let outcome = outcome.filter(|_| self.destinations.reaches_backend(&row.host, next))?;
-
-        let text = format!(
-            "{name} also takes spellings of its paths such as {outcome} {}",
-            self.name(next)
-        );
-        Some(self.about([row.rule, next], text))
     }
 
     /// Whether a match is an expression for any directory, whose requests reach a backend.
