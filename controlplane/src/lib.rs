@@ -21,6 +21,6 @@ pub use cluster::{
 };
 pub use raft::peer::{LinkHandler, LinkTls, is_premature};
 pub use service::{
-    AcmeNames, Backup, ControlPlane, DataPath, DocumentSource, Home, LoadedDocuments, PeerOptions,
-    ServeState, ServiceGraph, last_served,
+    AcmeNames, Backup, ControlPlane, DataPath, DocumentSource, Home, LoadedDocuments, PageRequest,
+    PageStep, PeerOptions, RestoredPage, ServeState, ServiceGraph, last_served,
 };

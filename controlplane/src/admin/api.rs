@@ -166,6 +166,12 @@ fn add_cluster_routes(routes: Routes) -> Routes {
             |it, by, request| it.preview_restore(by, request),
         )
         .write(
+            "/api/v1/cluster/restore/pages",
+            "Upload, preview or restore a backup that exceeds one request.",
+            Role::Admin,
+            |it, by, request| it.restore_in_pages(by, request),
+        )
+        .write(
             "/api/v1/cluster/members",
             "Change who belongs to the cluster, and how.",
             Role::Admin,

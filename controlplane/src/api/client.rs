@@ -22,6 +22,10 @@ use crate::api::{USER_HEADER, read_token};
 
 /// Response timeout. Generous, because the node may be compiling a large configuration.
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// Response timeout of the [`TRANSFERS`], whose work grows with the number of jobs.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(600);
+const TRANSFERS: [&str; 3] =
+    ["/api/v1/cluster/backup", "/api/v1/cluster/restore", "/api/v1/cluster/restore/pages"];
 
 /// Address of an admin port: `127.0.0.1:9901`, or `https://HOST:PORT` for TLS.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -187,12 +191,13 @@ impl Client {
     ) -> Result<T, CallError> {
         let request =
             self.request(method, path, token, body).map_err(|reason| self.failed(&reason))?;
+        let timeout = if TRANSFERS.contains(&path) { TRANSFER_TIMEOUT } else { TIMEOUT };
         let response = self
             .runtime
-            .block_on(async { tokio::time::timeout(TIMEOUT, self.exchange(request)).await });
+            .block_on(async { tokio::time::timeout(timeout, self.exchange(request)).await });
         let (status, body) = match response {
             Ok(response) => response.map_err(|reason| self.failed(&reason))?,
-            Err(_) => return Err(self.failed(&format!("no answer within {TIMEOUT:?}"))),
+            Err(_) => return Err(self.failed(&format!("no answer within {timeout:?}"))),
         };
         if !status.is_success() {
             let message = format!("{} answers {status}: is it a corelane node?", self.server);

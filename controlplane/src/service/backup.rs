@@ -24,7 +24,7 @@ const KIND: &str = "backup";
 const TASK_RESTORE: Feature = Feature { name: "restoring tasks", level: 7 };
 
 /// A backup of the control state.
-#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Backup {
     /// The time of the backup, in milliseconds since 1970.
@@ -88,6 +88,11 @@ impl Backup {
     #[must_use]
     pub fn without_identity(self) -> Self {
         Self { identity: Some(ClusterIdentity::default()), ..self }
+    }
+
+    /// This backup with other documents.
+    pub(super) fn with_state(&self, state: ConfigState) -> Self {
+        Self { state: state.into(), ..self.clone() }
     }
 
     /// The part of the cluster's identity that the backup lacks, and the reason.

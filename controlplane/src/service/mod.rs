@@ -21,6 +21,7 @@ mod job_options;
 mod light_members;
 mod loaded;
 mod nodes;
+mod paged_restore;
 mod problems;
 mod purge;
 mod replication;
@@ -63,6 +64,7 @@ use data_effects::OnEffect;
 pub(crate) use health::GroupHealth;
 pub use loaded::{DocumentSource, LoadedDocuments};
 pub use nodes::PeerOptions;
+pub use paged_restore::{PageRequest, PageStep, RestoredPage};
 pub(crate) use problems::KINDS as PROBLEM_KINDS;
 pub use purge::PurgeReport;
 pub use stats::ServiceGraph;
@@ -151,6 +153,7 @@ pub struct ControlPlane {
     /// Whether an upgrade has given the data directory to a new process.
     is_released: AtomicBool,
     replaced: successor::Replaced,
+    upload: paged_restore::UploadSlot,
     peer: PeerOptions,
     jobs: Arc<JobService>,
     tasks: health::Tasks,
@@ -200,6 +203,7 @@ impl ControlPlane {
             awaits_voters: is_joining.into(),
             is_released: false.into(),
             replaced: successor::Replaced::default(),
+            upload: paged_restore::UploadSlot::default(),
             peer,
             tasks: health::Tasks { jobs: jobs.clone(), journal: Arc::new(|| None) },
             jobs,

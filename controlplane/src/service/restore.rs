@@ -76,7 +76,11 @@ impl ControlPlane {
 
     /// Restores the documents and the paused jobs of a backup. Fencing tokens continue above all
     /// earlier ones.
-    fn restore_with_jobs(&self, writer: &Writer, backup: &Backup) -> Result<Written, WriteError> {
+    pub(super) fn restore_with_jobs(
+        &self,
+        writer: &Writer,
+        backup: &Backup,
+    ) -> Result<Written, WriteError> {
         if backup.state.documents().jobs().is_empty() && backup.paused.is_empty() {
             return self.restore_configuration(writer, backup);
         }
@@ -193,7 +197,7 @@ impl ControlPlane {
         fitted
     }
 
-    fn write_documents(
+    pub(super) fn write_documents(
         &self,
         writer: &Writer,
         wanted: &ConfigState,

@@ -4,14 +4,15 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use controlplane::Backup;
-use controlplane::api::{Management, MembersRequest, Written};
+use controlplane::api::{Management, MembersRequest};
 use controlplane::stopped::Keep;
 
 use super::{Server, error_message, report, standby, status, token, verify};
 use crate::cli::stopped::leave;
 use crate::cli::transfer::backup::{
-    CacheAccess, FullBackup, RestoreScope, backup_all, report_secrets, restore_all,
+    CacheAccess, FullBackup, RestoreScope, backup_all, report_secrets, restore_all, status_of,
 };
+use crate::cli::transfer::documents::{DocumentClient, DocumentError};
 use crate::stdout::print_text;
 
 /// Flags of `corelane cluster`.
@@ -245,11 +246,24 @@ fn restore(options: &RestoreOptions) -> Result<(), String> {
         select(Backup::read(file).map_err(|error| error.to_string())?)
     };
 
-    let path = match options.dry_run {
-        true => "/api/v1/cluster/restore/preview",
-        false => "/api/v1/cluster/restore",
+    let status = status_of(&client)?;
+    // A node with --config can restore the rest of `--all`, if the backup has no documents.
+    if let Some(reason) = status.read_only.as_ref().filter(|_| !*all || backup.documents() > 0) {
+        return Err(reason.clone());
+    }
+
+    let documents = DocumentClient { admin: &client, status: &status };
+    let restored = match options.dry_run {
+        true => documents.preview(&backup),
+        false => documents.restore(&backup),
     };
-    let restored: Written = client.post(path, &backup).map_err(error_message)?;
+    let restored = restored.map_err(|error| match error {
+        DocumentError::Incomplete { .. } => {
+            format!("{error}\nthe restore is incomplete; repeat it")
+        }
+        error => error.to_string(),
+    })?;
+
     restored.warnings.iter().for_each(|warning| eprintln!("warning: {}", warning.text));
     if restored.documents.is_empty() {
         return print_text("no document differs from the backup\n");

@@ -430,7 +430,7 @@ fn kind(word: &str) -> Result<&'static str, String> {
 }
 
 /// Formats an API error, with document errors as `validate` prints them.
-fn error_message(error: CallError) -> String {
+pub(crate) fn error_message(error: CallError) -> String {
     match error {
         CallError::Refused(rejection) if !rejection.errors.is_empty() => {
             let errors: Vec<Diagnostic> = rejection.errors.into_iter().map(Into::into).collect();

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use atomic_file::stored_file::FileError;
 use clap::Args;
 use controlplane::Backup;
-use controlplane::api::{Client, ServerAddress, Status, Written};
+use controlplane::api::{Client, ServerAddress, Status};
 use jobs::{Collisions, JobList, RestoredTasks, TaskRestoreError};
 use transfer::address::Address;
 use transfer::counts::keys as counted;
@@ -21,13 +21,11 @@ use super::address::{TlsFiles, parse_address};
 use super::backup_dir::{
     BackupDirError, CONFIGURATION, KEYS, NewBackup, OptionalFiles, TASKS, USERS, locate, verify,
 };
+use super::documents::{DocumentClient, DocumentError};
 use super::export_to_file;
 use super::quotas::QuotaClient;
 use super::tasks::{self, TaskClient, TaskFile};
 use crate::stdout::print_text;
-
-const RESTORE: &str = "/api/v1/cluster/restore";
-const PREVIEW: &str = "/api/v1/cluster/restore/preview";
 
 /// How long a restore waits for the replica sets before it writes keys.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -95,7 +93,7 @@ fn on_this_machine(address: SocketAddr) -> SocketAddr {
     }
 }
 
-fn status_of(admin: &Client) -> Result<Status, String> {
+pub(crate) fn status_of(admin: &Client) -> Result<Status, String> {
     admin.get("/api/v1/status").map_err(|error| error.to_string())
 }
 
@@ -286,10 +284,10 @@ pub(crate) fn restore_all(
     let incomplete =
         |reason: String| format!("{reason}\nthe restore is incomplete; repeat it with {flags}");
 
-    let written = admin.post_with(status.token_file.clone(), RESTORE, configuration);
-    let written: Written = written.map_err(|error| match imported {
-        Some(_) => incomplete(error.to_string()),
-        None => error.to_string(),
+    let written = DocumentClient { admin, status: &status }.restore(configuration);
+    let written = written.map_err(|error| match (imported, &error) {
+        (Some(_), _) | (_, DocumentError::Incomplete { .. }) => incomplete(error.to_string()),
+        (None, _) => error.to_string(),
     })?;
     written.warnings.iter().for_each(|warning| eprintln!("warning: {}", warning.text));
     let quota_errors = QuotaClient(admin, &status).import(quotas);
@@ -321,11 +319,9 @@ fn import_tasks(client: &TaskClient<'_>, backup: &FullBackup) -> Result<u64, Str
     let TaskClient { admin, status } = client;
 
     // A cluster that refuses the documents must not be left with the tasks.
-    if status.read_only.is_none() {
-        admin
-            .post::<Written>(PREVIEW, &backup.configuration)
-            .map_err(|error| format!("{error}\nnothing was restored"))?;
-    }
+    DocumentClient { admin, status }
+        .check(&backup.configuration)
+        .map_err(|error| format!("{error}\nnothing was restored"))?;
 
     client
         .begin(&backup.tasks)

@@ -3,6 +3,7 @@
 mod address;
 pub(crate) mod backup;
 mod backup_dir;
+pub(crate) mod documents;
 mod quotas;
 mod tasks;
 

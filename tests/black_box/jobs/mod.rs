@@ -6,6 +6,7 @@ mod containers;
 mod drain_timeout;
 mod full_disk;
 mod generated_clients;
+mod large_backup;
 mod light_workers;
 mod neighbours;
 mod notifications;

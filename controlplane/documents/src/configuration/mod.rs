@@ -16,11 +16,13 @@ pub(crate) mod php_site;
 pub mod plan;
 pub(crate) mod proxy_flag;
 mod recorded;
+mod restore_pages;
 mod state;
 
 pub use audit::{AuditEntry, Writer};
 pub use loaded_configuration::LoadedConfiguration;
 pub use recorded::{Recorded, RecordedList};
+pub use restore_pages::RestorePages;
 pub use state::{Change, ConfigState, DocumentAfter, DocumentChange, Revision, Secret, Stale};
 
 #[cfg(test)]

@@ -183,6 +183,11 @@ impl ConfigState {
         self.history = other.history.clone();
     }
 
+    /// This state with other documents. It has no history, which would not lead to them.
+    pub(super) fn with_documents(&self, documents: DocumentSet) -> Self {
+        Self { documents, history: VecDeque::new(), ..self.clone() }
+    }
+
     /// The revision of the change with this ID, if it was committed.
     pub fn revision_of(&self, id: u64) -> Option<u64> {
         self.history.iter().rev().find(|created| created.id == id).map(|created| created.number)

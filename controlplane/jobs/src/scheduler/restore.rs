@@ -64,6 +64,12 @@ impl Scheduler {
         let (known, jobs): (BTreeSet<_>, _) =
             jobs.into_iter().partition(|job| self.model.state.job(job).is_some());
         self.pending_pauses = PendingPauses { jobs, since };
-        known.into_iter().for_each(|job| self.record(Change::Pause(job)));
+
+        // A restore in pages names the same jobs with each page.
+        for job in known {
+            if self.model.state.job(&job).is_some_and(|record| !record.paused) {
+                self.record(Change::Pause(job));
+            }
+        }
     }
 }

@@ -78,7 +78,12 @@ impl DocumentSet {
 
     /// A copy of the set without its jobs.
     pub(crate) fn without_jobs(&self) -> Self {
-        Self { others: self.others.clone(), jobs: JobDocuments::default() }
+        self.with_jobs(JobDocuments::default())
+    }
+
+    /// A copy of the set with other jobs.
+    pub(crate) fn with_jobs(&self, jobs: JobDocuments) -> Self {
+        Self { others: self.others.clone(), jobs }
     }
 
     /// The ScheduledJob documents.

@@ -93,6 +93,11 @@ impl JobDocuments {
         self.documents.get(name).map(|packed| decompress(short_text(packed)))
     }
 
+    /// The size of a job's uncompressed text; 0 if there is no such job.
+    pub(crate) fn text_bytes(&self, name: &str) -> usize {
+        self.documents.get(name).map_or(0, |packed| decompressed_len(short_text(packed)))
+    }
+
     pub(crate) fn contains(&self, name: &str) -> bool {
         self.documents.get(name).is_some()
     }

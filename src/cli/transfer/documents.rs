@@ -1,0 +1,138 @@
+//! Sends the documents of a backup to a node: in one request if they fit, and otherwise in pages.
+
+use controlplane::api::{CallError, Client, Status, Written};
+use controlplane::{Backup, PageRequest, PageStep, RestoredPage};
+use documents::resources::MAX_FILE;
+
+use crate::cli::client::error_message;
+
+const RESTORE: &str = "/api/v1/cluster/restore";
+const PREVIEW: &str = "/api/v1/cluster/restore/preview";
+const PAGES: &str = "/api/v1/cluster/restore/pages";
+
+/// The largest request body that a node accepts.
+const MAX_REQUEST_BYTES: usize = 2 * MAX_FILE as usize;
+/// Size of an uploaded part. Its escapes at most double it, so that a request has under 64 MiB.
+const PART_BYTES: usize = 31 << 20;
+
+/// Why the documents of a backup are not restored, or not all of them.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DocumentError {
+    #[error("{0}")]
+    Failed(String),
+    #[error("the backup exceeds one request, and the node runs an older release; upgrade it")]
+    OldNode,
+    #[error("{cause}\nat least {restored} documents are restored, and up to {remaining} are not")]
+    Incomplete { cause: String, restored: usize, remaining: usize },
+}
+
+impl From<CallError> for DocumentError {
+    fn from(error: CallError) -> Self {
+        Self::Failed(error_message(error))
+    }
+}
+
+/// A node's admin port, and its status.
+pub(crate) struct DocumentClient<'a> {
+    pub(crate) admin: &'a Client,
+    pub(crate) status: &'a Status,
+}
+
+impl DocumentClient<'_> {
+    /// Replaces the node's documents with those of the backup.
+    pub(crate) fn restore(&self, backup: &Backup) -> Result<Written, DocumentError> {
+        let Some(upload) = self.upload(backup)? else { return Ok(self.post(RESTORE, backup)?) };
+        eprintln!("warning: the backup is restored in pages, without its history of revisions");
+
+        let mut all = Written::default();
+        let mut remaining = backup.documents();
+        loop {
+            let page = match self.step(upload, PageStep::Restore) {
+                Ok(page) => page,
+                Err(error) => {
+                    let cause = error_message(error);
+                    let restored = all.documents.len();
+                    return Err(DocumentError::Incomplete { cause, restored, remaining });
+                }
+            };
+
+            remaining = page.remaining;
+            merge(&mut all, page.written);
+            if remaining == 0 {
+                return Ok(all);
+            }
+        }
+    }
+
+    /// Reports what [`Self::restore`] would do.
+    pub(crate) fn preview(&self, backup: &Backup) -> Result<Written, DocumentError> {
+        self.preview_pages(backup, usize::MAX)
+    }
+
+    /// Fails if the node would refuse to begin [`Self::restore`].
+    pub(crate) fn check(&self, backup: &Backup) -> Result<(), DocumentError> {
+        self.preview_pages(backup, 1).map(drop)
+    }
+
+    fn preview_pages(&self, backup: &Backup, max_pages: usize) -> Result<Written, DocumentError> {
+        let mut all = Written::default();
+        // A node with `--config` keeps its documents.
+        if self.status.read_only.is_some() && backup.documents() == 0 {
+            return Ok(all);
+        }
+        let Some(upload) = self.upload(backup)? else { return Ok(self.post(PREVIEW, backup)?) };
+
+        for index in 0..max_pages {
+            let page = self.step(upload, PageStep::Preview(index))?;
+            merge(&mut all, page.written);
+            if page.remaining == 0 {
+                break;
+            }
+        }
+        Ok(all)
+    }
+
+    /// Uploads a backup that exceeds one request, and returns the ID of the upload.
+    fn upload(&self, backup: &Backup) -> Result<Option<u64>, DocumentError> {
+        let json = serde_json::to_string(backup);
+        let json = json.map_err(|error| DocumentError::Failed(error.to_string()))?;
+        if json.len() <= MAX_REQUEST_BYTES {
+            return Ok(None);
+        }
+
+        let upload = net::runtime::random();
+        let mut start = 0;
+        while start < json.len() {
+            let end = json.floor_char_boundary(start + PART_BYTES);
+            let part = PageStep::Upload { offset: start as u64, text: json[start..end].into() };
+
+            match self.step(upload, part) {
+                Err(CallError::NoRoute(_)) => return Err(DocumentError::OldNode),
+                response => response?,
+            };
+            start = end;
+        }
+        Ok(Some(upload))
+    }
+
+    fn step(&self, upload: u64, step: PageStep) -> Result<RestoredPage, CallError> {
+        self.admin.post_with(self.status.token_file.clone(), PAGES, &PageRequest { upload, step })
+    }
+
+    fn post(&self, path: &str, backup: &Backup) -> Result<Written, CallError> {
+        self.admin.post_with(self.status.token_file.clone(), path, backup)
+    }
+}
+
+/// Adds the result of a page to that of the earlier ones.
+fn merge(all: &mut Written, page: Written) {
+    all.revision = page.revision;
+    all.documents.extend(page.documents);
+    all.rebalancing.extend(page.rebalancing);
+
+    for warning in page.warnings {
+        if all.warnings.iter().all(|earlier| earlier.text != warning.text) {
+            all.warnings.push(warning);
+        }
+    }
+}
