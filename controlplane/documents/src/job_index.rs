@@ -15,7 +15,9 @@ use serde::de::IgnoredAny;
 
 use crate::job_context::JobContext;
 use crate::resources::{JobDifference, JobDocuments, duration, read_spec};
-use crate::schedule::{Action, Expression, Job, JobName, JobSpec, Schedule, jitter, zone};
+use crate::schedule::{
+    Action, Delivery, Expression, Job, JobName, JobSpec, Schedule, jitter, zone,
+};
 
 /// The index of a job's kind in per-kind tables, such as worker capacity: 0 for commands, 1 for
 /// HTTP requests.
@@ -73,6 +75,8 @@ pub struct Outline<'a> {
     /// Whether the job sets `noSuccessWithin`, which raises an alert if no run succeeds in that
     /// time.
     pub expects_success: bool,
+    /// Whether the job has `delivery: atMostOnce`.
+    pub is_at_most_once: bool,
 }
 
 /// The scheduling fields of a stored, already validated job document.
@@ -94,6 +98,8 @@ struct StoredSpec<'a> {
     jitter: Option<Cow<'a, str>>,
     http: Option<IgnoredAny>,
     no_success_within: Option<IgnoredAny>,
+    #[serde(borrow)]
+    delivery: Option<Cow<'a, str>>,
 }
 
 impl Outline<'_> {
@@ -108,6 +114,7 @@ impl Outline<'_> {
             delay: jitter(name, window),
             kind: usize::from(spec.http.is_some()),
             expects_success: spec.no_success_within.is_some(),
+            is_at_most_once: spec.delivery.is_some_and(|it| it == "atMostOnce"),
         })
     }
 
@@ -198,6 +205,7 @@ impl Jobs {
                     delay: job.policy.delay,
                     kind: kind(job),
                     expects_success: job.alerts.no_success_within.is_some(),
+                    is_at_most_once: job.delivery == Delivery::AtMostOnce,
                 })
             }
             Source::Stored(documents) => Outline::of_text(name, &documents.text(name)?),

@@ -5,10 +5,12 @@ use std::collections::BTreeSet;
 use documents::schedule::JobName;
 use serde::de::DeserializeOwned;
 
-use super::calls::{JobError, SchedulerCall};
+use super::calls::{JobError, Reply, SchedulerCall};
 use super::job_state::{JobState, lock};
 use super::replication::log_file::LogFile;
-use super::scheduler::{Restore, RestoredTasks, TaskRestoreStep};
+use super::scheduler::{
+    ExportedRuns, Restore, RestoredRuns, RestoredTasks, RunRestoreStep, TaskRestoreStep,
+};
 use super::service::JobService;
 use super::state::{Change, State};
 use super::tasks::backup::{ExportedTasks, TaskCursor};
@@ -51,19 +53,39 @@ impl JobService {
             return Ok(ExportedTasks::default());
         }
 
-        let call = SchedulerCall::ExportTasks(cursor.clone());
-        let mut stale = None;
-        let reply = match (block_on(self.shared.ask(call.clone())), self.shared.member.get()) {
+        let (reply, stale) = self.export(&SchedulerCall::ExportTasks(cursor.clone()));
+        Ok(ExportedTasks { stale: stale.or_else(|| self.shared.staleness()), ..decode(reply?)? })
+    }
+
+    /// Returns the schedules and unfinished runs of a page of jobs, like [`Self::export_tasks`].
+    pub fn export_runs(&self, after: &str) -> Result<ExportedRuns, JobError> {
+        block_on(self.shared.wait_until_started())?;
+        if self.shared.documents().jobs.is_empty() {
+            return Ok(ExportedRuns::default());
+        }
+
+        decode(self.export(&SchedulerCall::ExportRuns(after.into())).0?)
+    }
+
+    /// Asks the scheduler, or else this node's copy of the state. Also returns why that may be old.
+    fn export(&self, call: &SchedulerCall) -> (Reply, Option<String>) {
+        match (block_on(self.shared.ask(call.clone())), self.shared.member.get()) {
             // The scheduler cannot be reached, or is of an older release (501).
             (Err(error), Some(member)) => {
                 let state = State::clone(&member.machine.state());
-                stale = (error.status != 501).then(|| error.message.clone());
-                self.shared.respond_from(state, &call, &error.message)
+                let reply = self.shared.respond_from(state, call, &error.message);
+                (reply, (error.status != 501).then_some(error.message))
             }
-            (reply, _) => reply,
-        };
+            (reply, _) => (reply, None),
+        }
+    }
 
-        Ok(ExportedTasks { stale: stale.or_else(|| self.shared.staleness()), ..decode(reply?)? })
+    /// Carries out a step of restoring the schedules and runs of a backup.
+    pub fn restore_runs(&self, step: &RunRestoreStep) -> Result<RestoredRuns, JobError> {
+        block_on(self.shared.wait_until_started())?;
+        self.start_scheduler().map_err(JobError::unavailable)?;
+
+        decode(block_on(self.shared.ask(SchedulerCall::RestoreRuns(step.clone())))?)
     }
 
     /// Carries out a step of restoring the tasks of a backup.

@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use super::api::JobRequest;
 use super::queues::api::{TaskAction, TaskFilter, TaskRequest};
 use super::scheduler::{
-    BackfillRange, JobSearch, RequestError, Restore, RunFilter, TaskRestoreStep,
+    BackfillRange, JobSearch, RequestError, Restore, RunFilter, RunRestoreStep, TaskRestoreStep,
 };
 use super::state::{RunId, WorkerId};
 use super::tasks::NewTask;
@@ -46,6 +46,9 @@ pub(super) enum SchedulerCall {
     Restore(Restore),
     ExportTasks(TaskCursor),
     RestoreTasks(TaskRestoreStep),
+    /// Exports the schedules and unfinished runs of the jobs after this one.
+    ExportRuns(String),
+    RestoreRuns(RunRestoreStep),
     Tasks(TaskFilter),
     Task(TaskRequest),
     /// Selects those of these jobs that are used as queues.
@@ -102,6 +105,8 @@ impl SchedulerCall {
             | Self::ActOnce(..)
             | Self::ExportTasks(_)
             | Self::RestoreTasks(_)
+            | Self::ExportRuns(_)
+            | Self::RestoreRuns(_)
             | Self::Restore(_) => true,
         }
     }

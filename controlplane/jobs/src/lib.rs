@@ -83,11 +83,12 @@ pub use results::JobHealth;
 pub use run_result::RunResult;
 pub use schedule_history::ScheduleHistory;
 pub use scheduler::{
-    BackfillPlan, BackfillRange, Counts, Effect, EndedRun, JobCursor, JobSearch, JobStatus,
-    Lateness, Launch, MAX_RELEASED, Offer, ParameterError, PipelineStatus, PoolStatus,
-    QueueMetrics, ReleasedSchedule, RequestError, Rerun, RestoredTasks, RunFilter, RunStatus,
-    Scheduler, StepContext, TaskCounts, TaskMetrics, TaskRestoreError, TaskRestoreStep, UnknownJob,
-    UnknownWorker, WorkerHello, WorkerStatus, WorkspaceUse,
+    BackfillPlan, BackfillRange, Counts, DamagedRuns, Effect, EndedRun, ExportedRuns, JobCursor,
+    JobSearch, JobStatus, Lateness, Launch, MAX_RELEASED, Offer, ParameterError, PipelineStatus,
+    PoolStatus, QueueMetrics, ReleasedSchedule, RequestError, Rerun, RestoredRuns, RestoredTasks,
+    RunFilter, RunRestoreStep, RunStatus, Scheduler, SkippedRuns, StepContext, TaskCounts,
+    TaskMetrics, TaskRestoreError, TaskRestoreStep, UnknownJob, UnknownWorker, WorkerHello,
+    WorkerStatus, WorkspaceUse, assumed_runs,
 };
 pub use secrets::SecretValues;
 pub use service::{JobService, Membership, ServiceOptions};

@@ -83,5 +83,6 @@ fn is_read(call: &SchedulerCall) -> bool {
             | SchedulerCall::Attempts(_)
             | SchedulerCall::Tasks(_)
             | SchedulerCall::ExportTasks(_)
+            | SchedulerCall::ExportRuns(_)
     )
 }

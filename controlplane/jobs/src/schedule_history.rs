@@ -40,13 +40,16 @@ pub(super) fn source_of(zone: &TimeZone, schedule: Option<&str>) -> String {
     format!("{} {}", zone.iana_name().unwrap_or_default(), schedule.unwrap_or_default())
 }
 
-impl EarlierSchedule {
-    fn parse(&self, name: &str) -> Option<(Schedule, TimeZone)> {
-        let (zone, text) = self.source.split_once(' ')?;
-        let zone = schedule::zone(zone).ok()?;
-        let parsed = Expression::parse(text, Job { name, zone: &zone, since: self.since }).ok()?;
-        Some((parsed.schedule, zone))
-    }
+/// Parses the result of [`source_of`], for a job that has had this schedule from `since` on.
+pub(super) fn parse_source(
+    source: &str,
+    name: &str,
+    since: Timestamp,
+) -> Option<(Schedule, TimeZone)> {
+    let (zone, text) = source.split_once(' ')?;
+    let zone = schedule::zone(zone).ok()?;
+    let parsed = Expression::parse(text, Job { name, zone: &zone, since }).ok()?;
+    Some((parsed.schedule, zone))
 }
 
 impl ScheduleHistory {
@@ -70,7 +73,10 @@ impl ScheduleHistory {
     /// Returns a predicate for whether the job `name` has already run for a scheduled time under an
     /// earlier schedule.
     pub(super) fn has_run(&self, name: &str) -> impl Fn(Timestamp) -> bool + use<'_> {
-        let parsed = self.earlier.iter().filter_map(|it| Some((&it.done, it.parse(name)?)));
+        let parsed = self
+            .earlier
+            .iter()
+            .filter_map(|it| Some((&it.done, parse_source(&it.source, name, it.since)?)));
         let parsed: Vec<_> = parsed.collect();
         move |at| {
             let before = at.saturating_sub(RESOLUTION).unwrap_or(at);

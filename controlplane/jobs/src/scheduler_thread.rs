@@ -458,6 +458,12 @@ pub(super) fn response(scheduler: &mut Scheduler, call: SchedulerCall, now: Time
         SchedulerCall::RestoreTasks(step) => {
             json(serde_json::to_value(scheduler.restore_tasks(step, now)?))
         }
+        SchedulerCall::ExportRuns(after) => {
+            json(serde_json::to_value(scheduler.export_runs(&after)))
+        }
+        SchedulerCall::RestoreRuns(step) => {
+            json(serde_json::to_value(scheduler.restore_runs(&step, now)?))
+        }
         SchedulerCall::Act(request) => {
             let runs = super::api::act(scheduler, request, now)?;
             json(serde_json::to_value(runs))

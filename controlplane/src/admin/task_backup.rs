@@ -1,4 +1,4 @@
-//! The routes that export and restore tasks, for `cluster backup --all` and `restore --all`.
+//! The routes that export and restore tasks and runs, for `cluster backup --all` and `restore --all`.
 
 use super::routes::Routes;
 
@@ -6,6 +6,10 @@ use super::routes::Routes;
 pub const EXPORT_TASKS: &str = "/api/v1/cluster/backup/tasks";
 /// Path of the route that takes a [`jobs::TaskRestoreStep`].
 pub const RESTORE_TASKS: &str = "/api/v1/cluster/restore/tasks";
+/// Path of the route that takes the name of the job after which a page begins.
+pub const EXPORT_RUNS: &str = "/api/v1/cluster/backup/runs";
+/// Path of the route that takes a [`jobs::RunRestoreStep`].
+pub const RESTORE_RUNS: &str = "/api/v1/cluster/restore/runs";
 
 pub(super) fn add_routes(routes: Routes) -> Routes {
     routes
@@ -14,5 +18,13 @@ pub(super) fn add_routes(routes: Routes) -> Routes {
         })
         .transfer(RESTORE_TASKS, "Restore the tasks of a backup.", |it, by, step| {
             it.restore_tasks(by, step)
+        })
+        .transfer(
+            EXPORT_RUNS,
+            "Export the schedules of the jobs after one.",
+            |it, _, job: &String| it.export_runs(job),
+        )
+        .transfer(RESTORE_RUNS, "Restore the schedules and runs of a backup.", |it, _, step| {
+            it.restore_runs(step)
         })
 }

@@ -6,9 +6,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use atomic_file::stored_file::{self, FileError};
+use documents::configuration::plan::PlanError;
 use documents::configuration::{ConfigState, Writer};
 use documents::schedule::JobName;
-use jobs::{ExportedTasks, JobError, RestoredTasks, TaskCursor, TaskRestoreStep};
+use jobs::{
+    ExportedRuns, ExportedTasks, JobError, RestoredRuns, RestoredTasks, RunRestoreStep, TaskCursor,
+    TaskRestoreStep,
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -70,6 +74,12 @@ impl Backup {
     #[must_use]
     pub fn documents(&self) -> usize {
         self.state.documents().len()
+    }
+
+    /// The pages of `restore --runs` for a backup without them, as its documents and its time imply.
+    #[must_use]
+    pub fn assumed_runs(&self) -> String {
+        jobs::assumed_runs(self.state.documents().jobs().clone().into(), &self.paused, self.at_ms)
     }
 
     /// Whether the backup's Keyspace has a `spec.cluster`.
@@ -177,6 +187,22 @@ impl ControlPlane {
 
         self.jobs.restore_tasks(step).map_err(|error| match error.status {
             409 | 501 => WriteError::Refused(error.message),
+            _ => unavailable(error),
+        })
+    }
+
+    /// Exports the schedules and unfinished runs of the jobs after `after`. Works without a quorum.
+    pub(crate) fn export_runs(&self, after: &str) -> Result<ExportedRuns, WriteError> {
+        self.jobs.export_runs(after).map_err(unavailable)
+    }
+
+    /// Carries out a step of restoring the schedules and runs of a backup.
+    pub(crate) fn restore_runs(&self, step: &RunRestoreStep) -> Result<RestoredRuns, WriteError> {
+        self.cluster()?;
+
+        self.jobs.restore_runs(step).map_err(|error| match error.status {
+            409 => WriteError::Refused(error.message),
+            501 => WriteError::Plan(PlanError::Missing("an older release schedules jobs".into())),
             _ => unavailable(error),
         })
     }

@@ -10,9 +10,11 @@ use controlplane::stopped::Keep;
 use super::{Server, error_message, report, standby, status, token, verify};
 use crate::cli::stopped::leave;
 use crate::cli::transfer::backup::{
-    CacheAccess, FullBackup, RestoreScope, backup_all, report_secrets, restore_all, status_of,
+    CacheAccess, FullBackup, RestoreScope, backup_all, not_begun, report_secrets, restore_all,
+    status_of,
 };
 use crate::cli::transfer::documents::{DocumentClient, DocumentError};
+use crate::cli::transfer::runs::{RunClient, RunOptions};
 use crate::stdout::print_text;
 
 /// Flags of `corelane cluster`.
@@ -124,6 +126,10 @@ struct RestoreOptions {
     /// Also restore the waiting and failed tasks. Those that have run since the backup run again.
     #[arg(long, requires = "all")]
     tasks: bool,
+    /// Let jobs with `delivery: atLeastOnce` continue from the backup, as after a restart. Their runs since
+    /// then run again.
+    #[arg(long, requires = "all")]
+    runs: bool,
     /// Do not take over the CA, token key and trust domain of the backup, as for a test copy of a cluster.
     #[arg(long)]
     new_identity: bool,
@@ -238,8 +244,15 @@ fn restore(options: &RestoreOptions) -> Result<(), String> {
             FullBackup::read(file, options.tasks).map_err(|error| error.to_string())?;
         backup.configuration = select(backup.configuration);
         if !options.dry_run {
-            let scope = RestoreScope { replaces_keys: options.replace, has_tasks: options.tasks };
+            let scope = RestoreScope {
+                replaces_keys: options.replace,
+                has_tasks: options.tasks,
+                has_runs: options.runs,
+            };
             return restore_all(file, &backup, &client, cache, scope);
+        }
+        if options.tasks {
+            print_text(&format!("{} restored (dry run)\n", backup.counted_tasks()))?;
         }
         backup.configuration
     } else {
@@ -253,6 +266,16 @@ fn restore(options: &RestoreOptions) -> Result<(), String> {
     }
 
     let documents = DocumentClient { admin: &client, status: &status };
+    let runs = if options.dry_run { String::new() } else { backup.assumed_runs() };
+    if !runs.is_empty() {
+        documents.check(&backup).map_err(not_begun)?;
+
+        let options = RunOptions { continues: false, has_documents: true };
+        let restored =
+            RunClient { admin: &client, status: &status }.restore_schedules(&runs, options);
+        restored.map_err(error_message)?;
+    }
+
     let restored = match options.dry_run {
         true => documents.preview(&backup),
         false => documents.restore(&backup),

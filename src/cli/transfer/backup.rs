@@ -24,6 +24,7 @@ use super::backup_dir::{
 use super::documents::{DocumentClient, DocumentError};
 use super::export_to_file;
 use super::quotas::QuotaClient;
+use super::runs::{RunClient, RunOptions};
 use super::tasks::{self, TaskClient, TaskFile};
 use crate::stdout::print_text;
 
@@ -112,7 +113,7 @@ fn status_with_token(admin: &Client) -> Result<Status, String> {
 ///
 /// # Errors
 /// A message with the cause. An earlier backup in the directory is left unchanged, unless only
-/// quotas or tasks are missing.
+/// quotas, tasks or runs are missing.
 pub(crate) fn backup_all(
     directory: &Path,
     admin: &Client,
@@ -134,6 +135,8 @@ pub(crate) fn backup_all(
         return Err(format!("{error}\nthe earlier backup has tasks; choose another directory"));
     }
     let tasks = exported.unwrap_or_default();
+    let runs = RunClient { admin, status: &status }.export();
+    let run_error = runs.as_ref().err().map(ToString::to_string);
 
     configuration.has_no_tasks = task_error.is_none() && tasks.is_empty();
     let path = new.path(CONFIGURATION);
@@ -148,7 +151,8 @@ pub(crate) fn backup_all(
         &users.iter().flat_map(|line| [line, &b"\n"[..]]).collect::<Vec<_>>().concat(),
     )?;
     let task_count = tasks.tasks();
-    let optional = OptionalFiles { quotas, tasks: tasks.into_content() };
+    let optional =
+        OptionalFiles { quotas, tasks: tasks.into_content(), runs: runs.unwrap_or_default() };
     new.commit(&optional)?;
     if status.nodes.len() > 1 && !configuration.is_replicated() {
         eprintln!(
@@ -168,6 +172,9 @@ pub(crate) fn backup_all(
 
     if let Some(error) = task_error {
         return Err(format!("the backup lacks the tasks: {error}"));
+    }
+    if let Some(error) = run_error {
+        return Err(format!("the backup lacks the unfinished runs: {error}"));
     }
     let down = status.nodes.iter().filter(|node| node.silent.is_some()).count();
     if down > 1 && !optional.quotas.is_empty() {
@@ -201,6 +208,7 @@ pub(crate) struct FullBackup {
     pub(crate) configuration: Backup,
     quotas: String,
     tasks: TaskFile,
+    runs: String,
 }
 
 /// The flags of `restore --all`.
@@ -210,6 +218,17 @@ pub(crate) struct RestoreScope {
     pub(crate) replaces_keys: bool,
     /// Whether to restore the tasks, some of which may have run since the backup.
     pub(crate) has_tasks: bool,
+    /// Whether the jobs that may run twice continue from the backup.
+    pub(crate) has_runs: bool,
+}
+
+impl RestoreScope {
+    /// The flags that repeat this restore.
+    fn flags(self) -> String {
+        let tasks = if self.has_tasks { " --tasks" } else { "" };
+        let runs = if self.has_runs { " --runs" } else { "" };
+        format!("--replace{tasks}{runs}")
+    }
 }
 
 /// Why a directory of [`backup_all`] cannot be read.
@@ -231,13 +250,20 @@ impl FullBackup {
     /// # Errors
     /// If a file is missing or damaged. The file of the tasks may be missing unless `needs_tasks`.
     pub(crate) fn read(directory: &Path, needs_tasks: bool) -> Result<Self, FullBackupError> {
-        let OptionalFiles { quotas, tasks } = verify(directory)?;
+        let OptionalFiles { quotas, tasks, runs } = verify(directory)?;
         let configuration = Backup::read(&locate(directory, CONFIGURATION))?.with_replication();
 
         if needs_tasks && tasks.is_empty() && !configuration.has_no_tasks {
             return Err(FullBackupError::NoTasks(directory.join(TASKS)));
         }
-        Ok(Self { configuration, quotas, tasks: TaskFile::parse(tasks)? })
+
+        let runs = if runs.is_empty() { configuration.assumed_runs() } else { runs };
+        Ok(Self { configuration, quotas, tasks: TaskFile::parse(tasks)?, runs })
+    }
+
+    /// The number of tasks, for messages.
+    pub(crate) fn counted_tasks(&self) -> String {
+        tasks::counted(self.tasks.tasks())
     }
 }
 
@@ -252,7 +278,7 @@ pub(crate) fn restore_all(
     access: &CacheAccess,
     scope: RestoreScope,
 ) -> Result<(), String> {
-    let FullBackup { configuration, quotas, tasks } = backup;
+    let FullBackup { configuration, quotas, tasks, runs } = backup;
     let status = status_with_token(admin)?;
     if let Some(reason) = status.read_only.as_ref().filter(|_| configuration.documents() > 0) {
         return Err(format!("the backup has documents, and {reason}"));
@@ -271,29 +297,53 @@ pub(crate) fn restore_all(
         require_database_zero(directory)?;
     }
 
-    // Before the documents, whose schedules can start runs, and whose routes can enqueue tasks.
+    let document_client = DocumentClient { admin, status: &status };
     let task_client = TaskClient { admin, status: &status };
-    let mut imported = None;
-    match (tasks.is_empty(), scope.has_tasks) {
-        (true, _) => {}
-        (false, false) => task_client.reserve(tasks),
-        (false, true) => imported = Some(import_tasks(&task_client, backup)?),
+    let run_client = RunClient { admin, status: &status };
+    let imports_tasks = scope.has_tasks && !tasks.is_empty();
+    let imports_jobs = imports_tasks || !runs.is_empty();
+
+    // A cluster that refuses the documents must not be left with the state of their jobs.
+    if imports_jobs {
+        document_client.check(configuration).map_err(not_begun)?;
+    }
+    if imports_tasks {
+        task_client.begin(tasks).map_err(|error| not_begun(format!("--tasks: {error}")))?;
+    } else if !tasks.is_empty() {
+        task_client.reserve(tasks);
     }
 
-    let flags = if scope.has_tasks { "--replace --tasks" } else { "--replace" };
+    let flags = scope.flags();
     let incomplete =
         |reason: String| format!("{reason}\nthe restore is incomplete; repeat it with {flags}");
 
-    let written = DocumentClient { admin, status: &status }.restore(configuration);
-    let written = written.map_err(|error| match (imported, &error) {
-        (Some(_), _) | (_, DocumentError::Incomplete { .. }) => incomplete(error.to_string()),
-        (None, _) => error.to_string(),
+    // Before the documents, whose schedules can start runs, and whose routes can enqueue tasks.
+    let has_documents = configuration.documents() > 0;
+    let options = RunOptions { continues: scope.has_runs, has_documents };
+    let unfinished = run_client.restore_schedules(runs, options);
+    let unfinished = unfinished.map_err(|error| incomplete(error.to_string()))?;
+    let imported = imports_tasks.then(|| task_client.import(tasks)).transpose();
+    let imported = imported.map_err(|error| incomplete(error.to_string()))?;
+
+    let written = document_client.restore(configuration).map_err(|error| {
+        let has_begun = imports_jobs || matches!(error, DocumentError::Incomplete { .. });
+        if has_begun { incomplete(error.to_string()) } else { error.to_string() }
     })?;
     written.warnings.iter().for_each(|warning| eprintln!("warning: {}", warning.text));
     let quota_errors = QuotaClient(admin, &status).import(quotas);
     let restored = wait_for_replica_sets(admin).and_then(|()| restore_cache(directory, &cache));
-    let (users, left_out, keys) = restored.map_err(incomplete)?;
+    let (users, left_out, keys) = restored.map_err(|error| {
+        incomplete(format!("{error}\nthe documents are restored, but not all keys and users"))
+    })?;
     print_text(&format!("{} restored\n", contents(configuration, users, &left_out, keys)))?;
+
+    let added = run_client.restore_unfinished(&unfinished);
+    if let runs @ 1.. = added.map_err(|error| incomplete(error.to_string()))? {
+        print_text(&format!(
+            "{runs} unfinished {} restored\n",
+            if runs == 1 { "run" } else { "runs" }
+        ))?;
+    }
     match imported {
         Some(added) => start_tasks(&task_client, tasks, added)?,
         None if scope.has_tasks => print_text("0 tasks restored, since the backup has none\n")?,
@@ -314,21 +364,9 @@ pub(crate) fn restore_all(
     ))
 }
 
-/// Adds the tasks and their IDs without starting them, and returns the number of new tasks.
-fn import_tasks(client: &TaskClient<'_>, backup: &FullBackup) -> Result<u64, String> {
-    let TaskClient { admin, status } = client;
-
-    // A cluster that refuses the documents must not be left with the tasks.
-    DocumentClient { admin, status }
-        .check(&backup.configuration)
-        .map_err(|error| format!("{error}\nnothing was restored"))?;
-
-    client
-        .begin(&backup.tasks)
-        .map_err(|error| format!("--tasks: {error}\nnothing was restored"))?;
-    client.import(&backup.tasks).map_err(|error| {
-        format!("{error}\nthe restore is incomplete; repeat it with --replace --tasks")
-    })
+/// The message for an error before the first change.
+pub(crate) fn not_begun(error: impl std::fmt::Display) -> String {
+    format!("{error}\nnothing was restored")
 }
 
 /// Lets the imported tasks start, and reports them. Fails if some were dropped.

@@ -16,10 +16,11 @@ pub(super) const USERS: &str = "users.acl";
 pub(super) const KEYS: &str = "keys.rdb";
 const QUOTAS: &str = "quotas.backup";
 pub(super) const TASKS: &str = "tasks.backup";
+const RUNS: &str = "runs.backup";
 /// The files that a backup has only if they have content. Earlier releases reject further lines in
 /// [`CHECKSUMS`], and leave these files behind when they replace a backup. So the first line of each
 /// is the checksum of [`CHECKSUMS`], and the second line that of its own content.
-const OPTIONAL: [&str; 2] = [QUOTAS, TASKS];
+const OPTIONAL: [&str; 3] = [QUOTAS, TASKS, RUNS];
 /// The name of the backup's checksum file, which lists its other files in the format of
 /// `sha256sum`.
 const CHECKSUMS: &str = "SHA256SUMS";
@@ -31,6 +32,7 @@ const CONTENTS: [&str; 3] = [CONFIGURATION, USERS, KEYS];
 pub(super) struct OptionalFiles {
     pub(super) quotas: String,
     pub(super) tasks: String,
+    pub(super) runs: String,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -134,7 +136,8 @@ pub(super) fn verify(directory: &Path) -> Result<OptionalFiles, BackupDirError> 
 
     let quotas = read_optional(directory, QUOTAS)?;
     let tasks = read_optional(directory, TASKS)?;
-    Ok(OptionalFiles { quotas, tasks })
+    let runs = read_optional(directory, RUNS)?;
+    Ok(OptionalFiles { quotas, tasks, runs })
 }
 
 /// A backup in progress. Its files are in a subdirectory, which is removed on drop, so a failure
@@ -188,7 +191,8 @@ impl NewBackup {
         let lines = CONTENTS.iter().map(|name| checksum_line(&self.staging, name));
         self.write(CHECKSUMS, lines.collect::<Result<String, _>>()?.as_bytes())?;
 
-        let optional = [(QUOTAS, &optional.quotas), (TASKS, &optional.tasks)];
+        let optional =
+            [(QUOTAS, &optional.quotas), (TASKS, &optional.tasks), (RUNS, &optional.runs)];
         let backup = checksum_line(&self.staging, CHECKSUMS)?;
         for (name, content) in optional.iter().filter(|(_, content)| !content.is_empty()) {
             let sum = hex::encode(Sha256::digest(content));

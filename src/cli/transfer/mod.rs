@@ -5,6 +5,7 @@ pub(crate) mod backup;
 mod backup_dir;
 pub(crate) mod documents;
 mod quotas;
+pub(crate) mod runs;
 mod tasks;
 
 use std::fs::{self, File};

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use controlplane::admin::task_backup::{EXPORT_TASKS, RESTORE_TASKS};
 use controlplane::api::{CallError, Client, Status};
 use jobs::{ExportedTasks, RestoredTasks, TaskCursor, TaskRestoreStep};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -137,18 +138,28 @@ impl TaskClient<'_> {
     }
 
     fn call(&self, step: &TaskRestoreStep) -> Result<RestoredTasks, CallError> {
-        let deadline = Instant::now() + RETRY_TIMEOUT;
+        post_with_retries(self.admin, self.status, RESTORE_TASKS, step)
+    }
+}
 
-        loop {
-            match self.admin.post_with(self.status.token_file.clone(), RESTORE_TASKS, step) {
-                Err(CallError::Refused(it)) if !it.is_final && Instant::now() < deadline => {
-                    std::thread::sleep(RETRY_INTERVAL);
-                }
-                Err(CallError::NoRoute(_)) => {
-                    return Err(CallError::NoRoute("the node runs an older release".into()));
-                }
-                result => return result,
+/// Sends a step of a restore, and repeats it while the node cannot serve it yet.
+pub(super) fn post_with_retries<T: DeserializeOwned>(
+    admin: &Client,
+    status: &Status,
+    path: &str,
+    step: &impl Serialize,
+) -> Result<T, CallError> {
+    let deadline = Instant::now() + RETRY_TIMEOUT;
+
+    loop {
+        match admin.post_with(status.token_file.clone(), path, step) {
+            Err(CallError::Refused(it)) if !it.is_final && Instant::now() < deadline => {
+                std::thread::sleep(RETRY_INTERVAL);
             }
+            Err(CallError::NoRoute(_)) => {
+                return Err(CallError::NoRoute("the node runs an older release".into()));
+            }
+            result => return result,
         }
     }
 }

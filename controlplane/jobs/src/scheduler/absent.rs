@@ -114,14 +114,14 @@ pub(super) fn interrupt_task(id: RunId, run: &Run, now: Timestamp) -> Change {
 
 /// The interrupted tasks of a returned job that `delivery: atMostOnce` forbids to start again.
 pub(super) fn unrepeatable_tasks(model: &Model, job: &JobName) -> Vec<RunId> {
-    if model.known(job).is_none_or(|known| known.spec.delivery == Delivery::AtLeastOnce) {
-        return Vec::new();
-    }
-
     let is_interrupted = |id: &RunId| {
         model.waits(*id) && model.state.run(*id).is_some_and(|it| it.detail == INTERRUPTED)
     };
-    model.state.runs_of(job).active.iter().copied().filter(is_interrupted).collect()
+    // Last, since it parses the document, and a restore returns all jobs.
+    let runs_once = || model.known(job).is_some_and(|it| it.spec.delivery == Delivery::AtMostOnce);
+
+    let active = model.state.runs_of(job).active.iter().copied();
+    active.filter(|id| is_interrupted(id) && runs_once()).collect()
 }
 
 /// Describes what each of these jobs keeps, for `corelane status`.

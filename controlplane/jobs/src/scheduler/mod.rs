@@ -43,6 +43,7 @@ mod requests;
 mod restore;
 mod retention;
 mod returning;
+mod run_backup;
 mod run_index;
 mod run_pages;
 mod sensors;
@@ -94,10 +95,13 @@ use self::pipelines::GraphProgress;
 use self::queue::{RunQueue, Turn};
 use self::queue_alerts::QueueAlerts;
 pub use self::request_error::{RequestError, UnknownJob};
-use self::restore::PendingPauses;
+use self::restore::PendingRestore;
 pub(super) use self::restore::{Restore, token_floor};
 use self::retention::Expiries;
 use self::returning::GivenUp;
+pub use self::run_backup::{
+    DamagedRuns, ExportedRuns, RestoredRuns, RunRestoreStep, SkippedRuns, assumed_runs,
+};
 use self::run_index::Entry;
 pub(super) use self::run_pages::MAX_LISTED_TASKS;
 pub use self::run_pages::RunFilter;
@@ -171,7 +175,7 @@ pub struct Scheduler {
     /// The highest ID of a webhook notification that was delivered or abandoned.
     last_notification: u64,
     watched: Watched,
-    pending_pauses: PendingPauses,
+    pending_restore: PendingRestore,
     absence_clock: AbsenceClock,
     task_review: TaskReview,
     held_schedules: HeldSchedules,
@@ -269,7 +273,7 @@ impl Scheduler {
             reported: None,
             last_notification: 0,
             watched: Watched::default(),
-            pending_pauses: PendingPauses::default(),
+            pending_restore: PendingRestore::default(),
             absence_clock: AbsenceClock::new(now),
             task_review: TaskReview::default(),
             held_schedules: HeldSchedules::default(),

@@ -171,8 +171,10 @@ impl Scheduler {
     pub fn health(&self) -> JobHealth {
         let state = &self.model.state;
         let is_active = |job: &&JobName| !self.is_stopped(job);
+        let is_restoring = self.pending_restore.expects_documents(self.clock);
+        let absent = state.absent_jobs().take_while(|_| !is_restoring);
         let mut health = JobHealth {
-            absent: absent::describe(state, state.absent_jobs().map(|job| &**job)),
+            absent: absent::describe(state, absent.map(|job| &**job)),
             held_schedules: self.describe_held_schedules(),
             held_tasks: self.describe_delayed_tasks(),
             ..JobHealth::default()

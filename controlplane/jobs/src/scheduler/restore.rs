@@ -13,6 +13,8 @@ use crate::state::{Change, FencingToken};
 /// How long the scheduler waits for a job that a restored backup marks as paused to appear, so that
 /// it can pause the job. The job documents are normally restored within seconds.
 const PENDING: SignedDuration = SignedDuration::from_mins(5);
+/// The time after a step of a restore from which its absent jobs are reported.
+const MAX_STEP_INTERVAL: SignedDuration = SignedDuration::from_secs(20);
 
 /// The part of a backup that concerns the scheduler.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -26,11 +28,26 @@ pub(crate) struct Restore {
     pub(crate) is_applied: bool,
 }
 
-/// Jobs from a backup that must be paused as soon as their documents are restored.
+/// What waits for the job documents of a backup.
 #[derive(Debug, Default)]
-pub(super) struct PendingPauses {
-    jobs: BTreeSet<JobName>,
+pub(super) struct PendingRestore {
+    /// The jobs that must be paused as soon as their documents are restored.
+    paused: BTreeSet<JobName>,
     since: Timestamp,
+    /// The latest step of a restore whose jobs are absent only until their documents arrive.
+    last_step: Option<Timestamp>,
+}
+
+impl PendingRestore {
+    /// Notes that a restore has stored something for a job without a document.
+    pub(super) fn expect_documents(&mut self, now: Timestamp) {
+        self.last_step = Some(now);
+    }
+
+    /// Whether absent jobs are no problem yet, since a restore is about to bring their documents.
+    pub(super) fn expects_documents(&self, now: Timestamp) -> bool {
+        self.last_step.is_some_and(|step| now.duration_since(step).abs() < MAX_STEP_INTERVAL)
+    }
 }
 
 /// Returns a fencing token higher than any that the backed-up cluster issued before the backup time
@@ -51,19 +68,24 @@ impl Scheduler {
         let state = &self.model.state;
         let is_new = |job: &JobName| state.job(job).is_none() || state.is_absent(job);
         let jobs = paused.into_iter().filter(|job| is_applied || is_new(job));
-        self.pending_pauses = PendingPauses { jobs: jobs.collect(), since: now };
+        self.pending_restore.paused = jobs.collect();
+        self.pending_restore.since = now;
+        if self.pending_restore.expects_documents(now) {
+            self.pending_restore.expect_documents(now);
+        }
+
         self.apply_pending_pauses(now);
         self.requeue_waiting();
     }
 
     pub(super) fn apply_pending_pauses(&mut self, now: Timestamp) {
-        let PendingPauses { jobs, since } = std::mem::take(&mut self.pending_pauses);
-        if now.duration_since(since) > PENDING {
+        let jobs = std::mem::take(&mut self.pending_restore.paused);
+        if now.duration_since(self.pending_restore.since) > PENDING {
             return;
         }
         let (known, jobs): (BTreeSet<_>, _) =
             jobs.into_iter().partition(|job| self.model.state.job(job).is_some());
-        self.pending_pauses = PendingPauses { jobs, since };
+        self.pending_restore.paused = jobs;
 
         // A restore in pages names the same jobs with each page.
         for job in known {

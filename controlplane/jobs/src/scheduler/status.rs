@@ -308,6 +308,12 @@ impl Scheduler {
         let dropped = job.dropped.filter(|dropped| latest.is_none_or(|run| run < dropped.at))?;
         let at = whole_seconds(dropped.at);
         Some(match dropped.reason {
+            // A restore stores this reason too, since earlier releases know no other one.
+            Dropped::TooLate if spec.policy.longest_wait().is_none() => {
+                format!(
+                    "runs due before {at} were left out, as by a restore; `job backfill` starts them"
+                )
+            }
             Dropped::TooLate => format!(
                 "runs due before {at} were left out: it was too late for them (missedRuns, \
                  startingDeadlineSeconds)"

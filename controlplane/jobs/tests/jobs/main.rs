@@ -28,6 +28,7 @@ mod queues;
 mod recovery;
 mod reruns;
 mod retention;
+mod run_restore;
 mod sensors;
 mod task_crashes;
 mod task_restore;

@@ -1,0 +1,368 @@
+//! Exports how far each schedule has come, and the unfinished runs, for a backup. Decides which of
+//! the runs since then a restore starts.
+//!
+//! ```text
+//! Schedules of each page --> the documents and the keys are restored --> Unfinished of each page
+//! ```
+//!
+//! A restore cannot know what has run after the backup. So only a job that may run twice continues
+//! from there, and only on request. The other jobs continue from the restore, which names the gap.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use documents::job_index::Jobs;
+use documents::schedule::{ConcurrencyPolicy, Dropped, JobName, Variables};
+use jiff::Timestamp;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::Scheduler;
+use super::missed::is_new;
+use super::model::Model;
+use crate::calls::JobError;
+use crate::finished_spans::Span;
+use crate::schedule_history::{parse_source, source_of};
+use crate::state::{Cause, Change, DroppedRun, Ending, JobRecord, RunId, State, instant};
+
+/// Number of jobs that one page examines. The scheduler does nothing else meanwhile.
+const PAGE_JOBS: usize = 2_000;
+
+/// The status message of a run that was unfinished.
+const INTERRUPTED: &str = "it was unfinished during the backup";
+
+/// A job in a page. This is a stored format (docs/internals/storage-format.md).
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct SavedJob {
+    job: JobName,
+    record: JobRecord,
+    /// The result of [`source_of`], since the documents are restored later.
+    schedule: String,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    suspended: bool,
+    /// Whether the job, or a step of its graph, has `delivery: atMostOnce`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    at_most_once: bool,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    unfinished: Vec<SavedRun>,
+}
+
+/// An unfinished run. It stands for all of its items and later steps.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct SavedRun {
+    #[serde(with = "instant")]
+    scheduled: Timestamp,
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "instant::optional")]
+    after: Option<Timestamp>,
+    cause: Cause,
+    has_started: bool,
+    #[serde(default, skip_serializing_if = "Variables::is_empty")]
+    parameters: Variables,
+}
+
+/// A part of the schedules and unfinished runs of all jobs.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct ExportedRuns {
+    /// One line of JSON. Empty if these jobs have nothing to restore.
+    pub page: String,
+    /// The job after which the next page begins, if there may be one.
+    pub next: Option<String>,
+}
+
+/// A step of restoring the schedules and runs of a backup. Each may be repeated.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", rename_all_fields = "camelCase", deny_unknown_fields)]
+pub enum RunRestoreStep {
+    /// Sets the time from which each schedule continues. Send it before the documents.
+    Schedules {
+        /// The `page` of the export.
+        page: String,
+        /// Whether the jobs that may run twice continue from the backup.
+        continues: bool,
+        /// Whether the documents follow. Otherwise jobs without one are left out.
+        expects_documents: bool,
+    },
+    /// Adds the runs that were unfinished. Send it after the documents.
+    Unfinished {
+        /// The `page` of the export.
+        page: String,
+    },
+}
+
+/// The result of a [`RunRestoreStep`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct RestoredRuns {
+    /// For `schedules`: the jobs that leave out runs.
+    pub skipped: Vec<SkippedRuns>,
+    /// The number of unfinished runs that the page has, or for `unfinished` that were added.
+    pub unfinished: usize,
+}
+
+/// The runs of one job that a restore does not start.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct SkippedRuns {
+    /// The name of the job.
+    pub job: String,
+    /// The first scheduled time that is skipped, if there is one.
+    pub from: Option<String>,
+    /// The end of the skipped period.
+    pub to: String,
+    /// The number of skipped runs that users had requested.
+    pub requested: usize,
+}
+
+/// A page is not what an export writes.
+#[derive(Debug, thiserror::Error)]
+#[error("the runs of the backup are damaged, or from a later release: {0}")]
+pub struct DamagedRuns(#[from] serde_json::Error);
+
+impl From<DamagedRuns> for JobError {
+    fn from(error: DamagedRuns) -> Self {
+        Self { status: 409, message: error.to_string() }
+    }
+}
+
+/// The pages for a backup that has only documents: each schedule has come as far as `at_ms`.
+#[must_use]
+pub fn assumed_runs(jobs: Jobs, paused: &BTreeSet<JobName>, at_ms: u64) -> String {
+    let at = i64::try_from(at_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+    let mut scheduler = Scheduler::new(State::default(), jobs, 1, at.unwrap_or_default());
+    paused.iter().for_each(|job| scheduler.record(Change::Pause(job.clone())));
+
+    let mut pages = String::new();
+    let mut next = Some(String::new());
+    while let Some(after) = next {
+        let exported = scheduler.export_runs(&after);
+        if !exported.page.is_empty() {
+            pages.extend([&exported.page, "\n"]);
+        }
+        next = exported.next;
+    }
+    pages
+}
+
+/// `None` for a job with neither a schedule nor an unfinished run.
+fn save_job(model: &Model, name: &str) -> Option<SavedJob> {
+    let job = JobName::from(name);
+    let outline = model.jobs.outline(name)?;
+    let unfinished = unfinished_runs(model, &job);
+    if outline.schedule.is_none() && unfinished.is_empty() {
+        return None;
+    }
+
+    let mut later_steps = model.graphs.steps_of(&job).iter().filter(|step| **step != job);
+    let at_most_once = outline.is_at_most_once
+        || later_steps.any(|step| model.jobs.outline(step).is_none_or(|it| it.is_at_most_once));
+
+    Some(SavedJob {
+        record: model.state.job(name)?,
+        schedule: source_of(&outline.zone, outline.schedule.as_deref()),
+        suspended: outline.is_suspended,
+        job: job.clone(),
+        at_most_once,
+        unfinished,
+    })
+}
+
+fn unfinished_runs(model: &Model, job: &JobName) -> Vec<SavedRun> {
+    let runs = model.state.runs_of(job);
+    // The first step of an unfinished graph may have ended.
+    let ended = runs.ended.iter().filter(|_| model.graphs.of_job(job).is_some());
+
+    let mut by_batch = BTreeMap::new();
+    for &id in runs.active.iter().chain(ended) {
+        let Some(run) = model.state.run(id) else { continue };
+        let is_own = run.task.is_none() && !matches!(run.cause, Cause::After(_));
+        let is_cancelled = run.cancelled || run.is_pipeline_cancelled();
+        if !is_own || is_cancelled || run.ending().is_some() && !run.open {
+            continue;
+        }
+
+        let first = model.state.run(run.batch(id));
+        by_batch.entry(run.batch(id)).or_insert_with(|| SavedRun {
+            scheduled: run.scheduled,
+            after: run.after,
+            cause: run.cause,
+            has_started: first.as_ref().is_none_or(|first| !is_new(first)),
+            parameters: first.map(|first| first.parameters.clone()).unwrap_or_default(),
+        });
+    }
+    by_batch.into_values().collect()
+}
+
+impl SavedJob {
+    /// The first scheduled time that the backup has not decided, unless it is after `until`.
+    fn first_undecided(&self, until: Timestamp) -> Option<Timestamp> {
+        if self.record.paused || self.suspended {
+            return None;
+        }
+
+        let (schedule, zone) = parse_source(&self.schedule, &self.job, self.record.since)?;
+        schedule.next(&zone, self.record.decided).filter(|at| *at <= until)
+    }
+}
+
+impl Scheduler {
+    /// The page of all jobs that begins after the job `after`.
+    #[must_use]
+    pub fn export_runs(&self, after: &str) -> ExportedRuns {
+        let names: Vec<&str> = self.model.jobs.names_after(after).take(PAGE_JOBS).collect();
+        let jobs: Vec<_> = names.iter().filter_map(|name| save_job(&self.model, name)).collect();
+
+        // Cannot fail: all keys are strings.
+        let page = serde_json::to_string(&jobs).ok().filter(|_| !jobs.is_empty());
+        let next = names.get(PAGE_JOBS - 1).map(|last| (*last).to_owned());
+        ExportedRuns { page: page.unwrap_or_default(), next }
+    }
+
+    /// Carries out a step of restoring the schedules and runs of a backup.
+    ///
+    /// # Errors
+    /// When the page does not decode.
+    pub fn restore_runs(
+        &mut self,
+        step: &RunRestoreStep,
+        now: Timestamp,
+    ) -> Result<RestoredRuns, DamagedRuns> {
+        let (RunRestoreStep::Schedules { page, .. } | RunRestoreStep::Unfinished { page }) = step;
+        let mut restored = RestoredRuns::default();
+
+        for saved in serde_json::from_str::<Vec<SavedJob>>(page)? {
+            match *step {
+                RunRestoreStep::Schedules { continues, expects_documents, .. } => {
+                    restored.unfinished += saved.unfinished.len();
+                    if expects_documents || self.model.jobs.contains(&saved.job) {
+                        restored.skipped.extend(self.restore_schedule(saved, continues, now));
+                    }
+                }
+                RunRestoreStep::Unfinished { .. } => {
+                    for run in &saved.unfinished {
+                        restored.unfinished += usize::from(self.restore_run(&saved, run, now));
+                    }
+                }
+            }
+        }
+        Ok(restored)
+    }
+
+    fn restore_schedule(
+        &mut self,
+        saved: SavedJob,
+        is_requested: bool,
+        now: Timestamp,
+    ) -> Option<SkippedRuns> {
+        let state = &self.model.state;
+        let has_document = self.model.jobs.contains(&saved.job);
+        // An absent job without runs is the leftover of a restore that has failed.
+        let has_history = has_document || state.runs_of(&saved.job).all().next().is_some();
+        let own = state.job(&saved.job).filter(|_| has_history);
+
+        // This cluster knows better if it has followed the schedule itself, or has another one.
+        if own.as_ref().is_some_and(|own| {
+            own.since <= saved.record.decided || own.expression != saved.record.expression
+        }) {
+            return None;
+        }
+
+        // A node with `--config` has followed the schedule since its start.
+        let gap_end = own.as_ref().map_or(now, |own| own.since);
+        let continues = is_requested && !saved.at_most_once;
+        let missed = saved.first_undecided(gap_end).filter(|_| !continues);
+
+        let SavedJob { job, mut record, unfinished, .. } = saved;
+        if !continues {
+            record.decided = record.decided.max(own.as_ref().map_or(now, |own| own.decided));
+        }
+        if missed.is_some() {
+            record.dropped =
+                Some(DroppedRun { at: gap_end, reason: Dropped::TooLate, starved: None });
+        }
+        for run in &unfinished {
+            if let Some(after) = run.after {
+                record.mark_missing(Span { after, until: run.scheduled });
+            }
+        }
+        if let Some(own) = own {
+            record.paused |= own.paused;
+            own.done.0.into_iter().for_each(|span| record.done.add(span));
+        }
+
+        record.absent_hours = (!has_document).then_some(0);
+        self.record(Change::Job(job.clone(), record));
+        if has_document {
+            // The parsed schedule of `@every` counts from the record's `since`.
+            self.model.known.get_mut().forget(&job);
+            self.recheck(&job);
+        } else {
+            self.pending_restore.expect_documents(now);
+        }
+
+        let lost = if is_requested { &[][..] } else { &unfinished };
+        let scheduled = lost.iter().filter(|run| run.cause != Cause::Request);
+        let from = scheduled.map(|run| run.scheduled).chain(missed).min();
+        let requested = lost.iter().filter(|run| run.cause == Cause::Request).count();
+
+        (from.is_some() || requested > 0).then(|| SkippedRuns {
+            job: job.to_string(),
+            from: from.map(|at| at.to_string()),
+            to: format!("{gap_end:.0}"),
+            requested,
+        })
+    }
+
+    /// Adds an unfinished run, unless this cluster has had it. Returns whether it did.
+    fn restore_run(&mut self, saved: &SavedJob, run: &SavedRun, now: Timestamp) -> bool {
+        let SavedRun { scheduled, after, cause, .. } = *run;
+        let job = &saved.job;
+        let state = &self.model.state;
+        let Some((known, record)) = self.model.known(job).zip(state.job(job)) else { return false };
+
+        let runs = state.runs_of(job);
+        let is_same = |id: RunId| state.run(id).is_some_and(|it| it.scheduled == scheduled);
+        let is_known = match after {
+            Some(_) => record.done.around(scheduled).is_some(),
+            None => runs.all().any(is_same),
+        };
+        let is_replaced =
+            known.spec.policy.concurrency == ConcurrencyPolicy::Replace && !runs.active.is_empty();
+        if is_known || is_replaced || matches!(cause, Cause::After(_)) {
+            return false;
+        }
+
+        let first = state.next_run();
+        if saved.at_most_once {
+            let job = job.clone();
+            let create = Change::Create {
+                run: first,
+                job,
+                scheduled,
+                cause,
+                open: false,
+                part: None,
+                after,
+            };
+            self.record(create);
+        } else {
+            self.create(job, scheduled, after, cause, now);
+        }
+        if !run.parameters.is_empty() {
+            self.record(Change::Parameters(first, run.parameters.clone()));
+        }
+
+        if saved.at_most_once {
+            self.end(first, Ending::Unknown, INTERRUPTED.into(), now);
+        } else if run.has_started {
+            // As after a restart, `missedRuns` does not apply to a run that has started.
+            self.record(Change::Retry {
+                run: first,
+                at: now,
+                failures: 0,
+                detail: INTERRUPTED.into(),
+            });
+        }
+        true
+    }
+}
