@@ -13,6 +13,7 @@ mod notifications;
 mod parameters;
 mod pipelines;
 pub(crate) mod recovery;
+mod run_backup;
 mod schedules;
 pub(crate) mod single_node;
 mod task_backup;

@@ -11,6 +11,8 @@
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
+
 use documents::schedule::{Delivery, JobName};
 use jiff::Timestamp;
 use schemars::JsonSchema;
@@ -42,7 +44,7 @@ pub enum TaskRestoreStep {
         /// The `lastRun` of the backup's last page.
         last_run: u64,
     },
-    /// Reserves the numbers, and fails if one of them is in use.
+    /// Reserves the numbers, and fails if a task has one of them.
     Begin {
         /// A text that identifies the backup.
         backup: String,
@@ -82,13 +84,16 @@ pub struct RestoredTasks {
 /// Why a [`TaskRestoreStep`] has failed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TaskRestoreError {
-    /// The cluster has a run whose number the backup needs.
+    /// The cluster has a task whose number the backup may need.
     #[error(
-        "tasks keep their numbers, and this cluster has a run {} of its own; restore them into a \
-         new cluster",
+        "tasks keep their numbers, and this cluster has a run {} of its own, which is a task; \
+         restore them into a new cluster",
         .0.0
     )]
     NumberInUse(RunId),
+    /// A run whose number a task needs has not ended yet.
+    #[error("a task needs the number of run {}; let that run end, or cancel it", .0.0)]
+    RunActive(RunId),
     /// The step needs an earlier `begin`.
     #[error("the restore of this backup has not begun, or that of another one has replaced it")]
     NotBegun,
@@ -102,7 +107,8 @@ pub enum TaskRestoreError {
 
 impl From<TaskRestoreError> for JobError {
     fn from(error: TaskRestoreError) -> Self {
-        Self { status: 409, message: error.to_string() }
+        let status = if matches!(error, TaskRestoreError::RunActive(_)) { 503 } else { 409 };
+        Self { status, message: error.to_string() }
     }
 }
 
@@ -166,7 +172,7 @@ impl Scheduler {
         }
 
         let state = &self.model.state;
-        let first_run = state.runs().next().map(|(id, _)| id);
+        let first_run = state.runs().find(|(_, run)| run.task.is_some()).map(|(id, _)| id);
         let lowest = first_run.into_iter().chain(state.tasks().lowest_run()).min();
         if let Some(used) = lowest.filter(|run| *run <= last_run) {
             return Err(TaskRestoreError::NumberInUse(used));
@@ -201,7 +207,10 @@ impl Scheduler {
 
         let table = self.model.state.tasks();
         let groups = select_new(table, rows, progress.last_run, &mut progress.collisions)?;
-        for RestoredRows { job, rows, tasks } in groups {
+        self.free_numbers(&groups.iter().flat_map(|it| &it.numbers).copied().collect())?;
+
+        for RestoredRows { job, rows, numbers } in groups {
+            let tasks = numbers.len() as u64;
             if tasks > 0 && !self.model.jobs.contains(&job) {
                 self.keep_as_absent(&job, now);
             }
@@ -217,6 +226,27 @@ impl Scheduler {
         let progress = RestoreProgress { pages: page + 1, ..progress };
         self.record(Change::Task(TaskChange::Restored(progress)));
         Ok(restored)
+    }
+
+    /// Forgets the runs that have these numbers, each with the other runs of its graph or batch.
+    fn free_numbers(&mut self, numbers: &BTreeSet<RunId>) -> Result<(), TaskRestoreError> {
+        let state = &self.model.state;
+        let graph_of = |id: &RunId| state.run(*id).map_or(*id, |run| run.graph(*id));
+        let graphs: BTreeSet<RunId> = numbers.iter().map(graph_of).collect();
+
+        let mut runs: BTreeSet<RunId> = numbers.clone();
+        runs.retain(|id| state.run(*id).is_some());
+        let related = state.runs().filter(|(id, run)| graphs.contains(&run.graph(*id)));
+        runs.extend(related.map(|(id, _)| id));
+
+        let is_active =
+            |id: &&RunId| state.run(**id).is_some_and(|run| run.ending().is_none() || run.open);
+        if let Some(active) = runs.iter().find(is_active) {
+            return Err(TaskRestoreError::RunActive(*active));
+        }
+
+        runs.into_iter().rev().for_each(|id| self.forget(id));
+        Ok(())
     }
 
     fn finish_task_restore(
@@ -262,5 +292,6 @@ impl Scheduler {
         let absent_hours = record.absent_hours.or(Some(0));
 
         self.record(Change::Job(job.clone(), JobRecord { absent_hours, ..record }));
+        self.pending_restore.expect_documents(now);
     }
 }

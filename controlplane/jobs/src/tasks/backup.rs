@@ -195,7 +195,8 @@ pub(crate) struct RestoredRows {
     /// Empty for IDs.
     pub(crate) job: JobName,
     pub(crate) rows: Rows,
-    pub(crate) tasks: u64,
+    /// The numbers of the tasks in `rows`.
+    pub(crate) numbers: Vec<RunId>,
 }
 
 /// Checks the `rows` of an [`ExportedTasks`], and returns those that `table` lacks. An application
@@ -228,9 +229,9 @@ pub(crate) fn select_new(
         }
 
         let new = without_known(table, job, rows, collisions);
-        let tasks = new.iter().filter(|row| matches!(row, Row::Task(..))).count() as u64;
+        let numbers = new.iter().filter(|row| matches!(row, Row::Task(..))).map(Row::run).collect();
         let rows = Rows::encode(job, &mut new.into_iter(), usize::MAX);
-        restored.extend(rows.map(|rows| RestoredRows { job: job.into(), rows, tasks }));
+        restored.extend(rows.map(|rows| RestoredRows { job: job.into(), rows, numbers }));
     }
     Ok(restored)
 }

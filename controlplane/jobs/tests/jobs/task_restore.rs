@@ -1,7 +1,9 @@
 //! Restores the tasks of a backup into a scheduler that also gets new ones.
 
 use jobs::Ending::Succeeded;
-use jobs::{Collisions, ExportedTasks, RestoredTasks, TaskCursor, TaskRestoreStep};
+use jobs::{
+    Collisions, ExportedTasks, RestoredTasks, RunId, TaskCursor, TaskRestoreError, TaskRestoreStep,
+};
 use serde_json::json;
 
 use super::harness::{Harness, job};
@@ -74,4 +76,25 @@ fn ids_that_were_enqueued_again_are_counted() {
 
     import(&mut harness);
     assert_eq!(finish(&mut harness).collisions, Collisions { dropped: 1, repeated: 1 });
+}
+
+#[test]
+fn a_run_gives_its_number_to_a_task_once_it_has_ended() {
+    let mut harness = Harness::new(&[job("mail", ""), job("tick", "")]);
+    harness.run("tick");
+    harness.end("tick", Succeeded);
+    harness.run("tick");
+
+    let ExportedTasks { rows, last_run, .. } = backup();
+    step(&mut harness, TaskRestoreStep::Begin { backup: "b".into(), last_run });
+    let page = TaskRestoreStep::Import { backup: "b".into(), page: 0, rows };
+    let early = harness.scheduler.restore_tasks(page.clone(), harness.now);
+    assert_eq!(early, Err(TaskRestoreError::RunActive(RunId(2))));
+
+    harness.end("tick", Succeeded);
+    assert_eq!(step(&mut harness, page).tasks, 2);
+    finish(&mut harness);
+    assert_eq!(harness.after(0), "mail mail");
+    assert_eq!(running(&harness), [2, 3]);
+    assert_eq!(harness.scheduler.run_list(Some("tick")).len(), 1);
 }
