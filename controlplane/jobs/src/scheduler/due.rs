@@ -105,7 +105,13 @@ impl Scheduler {
             }
             None => since,
         };
-        let new = JobRecord::new(since, expression);
+        let mut new = JobRecord::new(since, expression);
+        if let Some(old) = &old {
+            // The times that still wait for their jitter are not due yet, and the edit keeps them.
+            let undue = since.saturating_sub(outline.delay).unwrap_or(since);
+            new.decided = old.decided.clamp(undue.min(since), since);
+        }
+
         let next = next_of(&outline, name, &new);
         self.record(match old.and_then(|old| with_earlier_schedules(new, old, name, before)) {
             Some(record) => Change::Job(name.into(), record),
@@ -271,7 +277,7 @@ impl Scheduler {
 }
 
 /// Returns the `new` record of an edited job, extended with the periods that have already run
-/// according to `old`, so that backfills skip them. `None` if there are no such periods.
+/// according to `old`, so that backfills skip them. `None` if [`Change::Schedule`] gives the same.
 fn with_earlier_schedules(
     new: JobRecord,
     old: JobRecord,
@@ -285,7 +291,9 @@ fn with_earlier_schedules(
     if let Some(source) = source.filter(|_| !done.is_empty()) {
         schedules.push(EarlierSchedule { source, since, done });
     }
-    (!schedules.is_empty()).then_some(JobRecord { paused, dropped, schedules, ..new })
+
+    let differs = !schedules.is_empty() || new.decided != new.since;
+    differs.then_some(JobRecord { paused, dropped, schedules, ..new })
 }
 
 /// A checksum of the schedule and time zone, to detect edits.

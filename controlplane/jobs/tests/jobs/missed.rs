@@ -367,3 +367,16 @@ fn a_retry_comes_soon_though_the_clock_was_set_back() {
     script.after(9, "");
     script.after(2, "a#1:2");
 }
+
+#[test]
+fn an_edit_keeps_a_run_that_waits_for_its_jitter() {
+    use super::harness::{Harness, job};
+
+    let documents = |minutes| [job("a", &format!("schedule: '{minutes} * * * *', jitter: 30m"))];
+    let mut harness = Harness::new(&documents("1"));
+    assert_eq!(harness.after(61), "");
+
+    harness.apply(&documents("1,59"));
+    assert_eq!(harness.after(30 * 60), "a");
+    assert_eq!(harness.running[0].scheduled, super::at("2027-01-01T00:01:00Z"));
+}
