@@ -154,6 +154,13 @@ impl Queues {
         self.by_job.get(job)?.overload.problem(running, now)
     }
 
+    /// Ends the [limit](Self::overload_limit) of a job.
+    pub(crate) fn end_overload(&mut self, job: &str) {
+        if let Some(queue) = self.by_job.get_mut(job) {
+            queue.overload = Default::default();
+        }
+    }
+
     /// Looks at a job's tasks if they may have waited for the end of an attempt.
     pub(crate) fn attempt_ended(&mut self, job: &JobName, now: Timestamp) {
         if self.by_job.get(job).is_some_and(|queue| queue.overload.limit().is_some()) {

@@ -1,24 +1,30 @@
-//! Limits the attempts of a queue that has overloaded its handler.
+//! Limits the attempts of a queue whose tasks time out.
 //!
-//! An overloaded handler gets slower and slower, until every attempt times out while it waits there.
-//! Only that pattern causes a cut: a limit from the start, or one that reacts to each timeout, would
-//! slow queues whose handlers are healthy or partly broken.
+//! After [`MIN_TIMEOUTS`] timeouts in a row, a queue runs half as many attempts as have succeeded
+//! within the last timeout. By Little's law, its handler then serves each in half of that time. A
+//! limit at the first timeout would let a few tasks that always hang stall their queue.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use jiff::Timestamp;
 
-/// Number of consecutive timeouts from which a handler can count as overloaded.
-const MIN_TIMEOUTS: u32 = 32;
-/// The lowest limit of a cut.
-const MIN_LIMIT: usize = 8;
-/// Number of intervals in which the successes of one timeout are counted.
-const INTERVALS: u32 = 16;
+use crate::state::FencingToken;
 
-/// An attempt that has just ended.
+/// Number of consecutive timeouts from which a queue is limited.
+const MIN_TIMEOUTS: u32 = 100;
+/// The lowest limit. With two, one task that hangs leaves a slot to the others.
+const MIN_LIMIT: usize = 2;
+/// The limit grows while there are this many successes for each timeout.
+const SUCCESSES_PER_TIMEOUT: usize = 10;
+/// Number of intervals into which the job's `timeout` is divided, to bound the memory.
+const INTERVALS: u32 = 1_024;
+const MAX_INTERVAL: Duration = Duration::from_secs(1);
+
+/// An attempt that has just succeeded or timed out.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sample {
+    pub(super) token: Option<FencingToken>,
     pub(super) ended: Timestamp,
     pub(super) duration: Duration,
     /// The job's `timeout`.
@@ -27,154 +33,125 @@ pub(super) struct Sample {
     pub(super) running: usize,
 }
 
-/// The limit on the running attempts of a queue.
-#[derive(Debug)]
-struct ReducedLimit {
-    limit: usize,
-    /// The number of attempts that overloaded the handler. The cut ends when `limit` exceeds it.
-    overload: usize,
-    /// The first success since the latest timeout or probe.
-    calm_since: Option<Timestamp>,
-    /// The successes within the timeout before the latest probe, unless an attempt has timed out since.
-    successes_before_probe: Option<usize>,
-    /// The time until which the cut is reported even without a running attempt.
-    reported_until: Timestamp,
-}
-
-#[derive(Debug, Default)]
-pub(super) struct Overload {
-    /// The start of each recent interval, with its number of successes.
-    successes: VecDeque<(Timestamp, usize)>,
-    fastest_success: Option<Duration>,
-    /// Whether the latest success has taken over half of the timeout, and twice as long as the fastest.
-    has_slowed: bool,
-    consecutive_timeouts: u32,
-    /// The most attempts that were running at one of these timeouts.
-    peak_running: usize,
-    cut: Option<ReducedLimit>,
-}
-
 impl Sample {
     /// Also correct after the clock was set back.
     fn time_since(&self, earlier: Timestamp) -> Duration {
         self.ended.duration_since(earlier).unsigned_abs()
     }
+}
 
-    fn one_timeout_later(&self) -> Timestamp {
-        self.ended.saturating_add(self.timeout).unwrap_or(Timestamp::MAX)
+/// Counts the attempts that have ended recently.
+#[derive(Debug, Default)]
+struct RecentEnds {
+    /// The start of each interval, with its number of attempts.
+    intervals: VecDeque<(Timestamp, usize)>,
+    count: usize,
+}
+
+impl RecentEnds {
+    fn add(&mut self, sample: Sample) {
+        self.keep(sample.timeout, sample);
+        self.count += 1;
+
+        let interval = MAX_INTERVAL.min(sample.timeout / INTERVALS);
+        match self.intervals.back_mut() {
+            Some((start, count)) if sample.time_since(*start) <= interval => *count += 1,
+            _ => self.intervals.push_back((sample.ended, 1)),
+        }
+    }
+
+    /// Forgets the attempts that have ended more than `span` before `sample`.
+    fn keep(&mut self, span: Duration, sample: Sample) {
+        while let Some(&(start, count)) = self.intervals.front()
+            && sample.time_since(start) > span
+        {
+            self.intervals.pop_front();
+            self.count -= count;
+        }
     }
 }
 
+#[derive(Debug, Default)]
+pub(super) struct Overload {
+    limit: Option<usize>,
+    /// When the limit was last cut or raised.
+    changed: Timestamp,
+    successes: RecentEnds,
+    timeouts: RecentEnds,
+    consecutive_timeouts: u32,
+    /// The latest attempt to start that has succeeded. It shows that earlier ones hang by themselves.
+    newest_success: Option<FencingToken>,
+    /// The duration of the latest timeout. It is shorter than the job's if a proxy gives up first.
+    span: Duration,
+    /// The most attempts that were running at a timeout. The limit ends above that.
+    peak_running: usize,
+}
+
 impl Overload {
-    /// The maximum number of running attempts, during a cut.
+    /// The maximum number of running attempts, while the queue is limited.
     pub(super) fn limit(&self) -> Option<usize> {
-        self.cut.as_ref().map(|cut| cut.limit)
+        self.limit
     }
 
-    /// Describes the cut, unless the queue has been idle for a timeout.
+    /// Describes the limit, unless the queue has been idle for a timeout.
     pub(super) fn problem(&self, running: usize, now: Timestamp) -> Option<String> {
-        let ReducedLimit { limit, overload, .. } =
-            self.cut.as_ref().filter(|cut| running > 0 || now < cut.reported_until)?;
+        let is_recent = now.duration_since(self.changed).unsigned_abs() < self.span;
+        let limit = self.limit.filter(|_| running > 0 || is_recent)?;
 
-        Some(format!("tasks timed out with {overload} running, so at most {limit} run for now"))
+        Some(format!(
+            "its queue is limited: tasks timed out with {} running, so at most {limit} run for now",
+            self.peak_running
+        ))
     }
 
     pub(super) fn count_success(&mut self, sample: Sample) {
-        let fastest = self.fastest_success.map_or(sample.duration, |it| it.min(sample.duration));
-        self.fastest_success = Some(fastest);
-        self.has_slowed = sample.duration > sample.timeout / 2 && sample.duration / 2 >= fastest;
-        self.end_streak();
-
-        self.forget_old_successes(sample);
-        match self.successes.back_mut() {
-            Some((start, count)) if sample.time_since(*start) < sample.timeout / INTERVALS => {
-                *count += 1;
-            }
-            _ => self.successes.push_back((sample.ended, 1)),
-        }
-
-        self.relax(sample);
-    }
-
-    /// Notes an attempt that has neither succeeded nor timed out.
-    pub(super) fn end_streak(&mut self) {
+        self.newest_success = self.newest_success.max(sample.token);
         self.consecutive_timeouts = 0;
-        self.peak_running = 0;
+        self.successes.add(sample);
+
+        self.adjust(sample);
     }
 
-    /// Returns the limit, if this timeout causes the first cut.
-    pub(super) fn count_timeout(&mut self, sample: Sample) -> Option<usize> {
-        self.consecutive_timeouts = self.consecutive_timeouts.saturating_add(1);
+    pub(super) fn count_timeout(&mut self, sample: Sample) {
+        if sample.token > self.newest_success {
+            self.consecutive_timeouts = self.consecutive_timeouts.saturating_add(1);
+        }
+        self.span = sample.duration;
         self.peak_running = self.peak_running.max(sample.running);
-        if let Some(cut) = &mut self.cut {
-            cut.calm_since = None;
-            cut.successes_before_probe = None;
-            cut.reported_until = sample.one_timeout_later();
-        }
+        self.timeouts.add(sample);
 
-        if self.consecutive_timeouts < MIN_TIMEOUTS || !self.has_slowed {
-            return None;
-        }
-        // A further cut needs another slow success.
-        self.has_slowed = false;
-
-        self.forget_old_successes(sample);
-        let limit = (self.recent_successes() / 4).max(MIN_LIMIT);
-        let overload = self.peak_running.max(self.cut.as_ref().map_or(0, |cut| cut.overload));
-        if limit >= overload {
-            return None;
-        }
-
-        let earlier = self.cut.replace(ReducedLimit {
-            limit,
-            overload,
-            calm_since: None,
-            successes_before_probe: None,
-            reported_until: sample.one_timeout_later(),
-        });
-        earlier.is_none().then_some(limit)
+        self.adjust(sample);
     }
 
-    /// Raises the limit after a success.
-    fn relax(&mut self, sample: Sample) {
-        let successes = self.recent_successes();
-        let Some(cut) = &mut self.cut else { return };
-        cut.limit += usize::from(sample.duration < sample.timeout / 4);
-        cut.reported_until = sample.one_timeout_later();
+    fn adjust(&mut self, sample: Sample) {
+        if self.limit.is_none() && self.consecutive_timeouts < MIN_TIMEOUTS {
+            return;
+        }
 
-        // A handler that is slow whatever its load has no fast success, so the limit also probes
-        // upward. The first step is small, and only one that gains throughput is followed by another.
-        let calm_since = *cut.calm_since.get_or_insert(sample.ended);
-        let step = match cut.successes_before_probe {
-            Some(before) if 8 * successes > 9 * before => {
-                // Twice the load may take twice as long, which must stay clear of the timeout.
-                let may_double = sample.duration < sample.timeout * 2 / 5;
-                Some(if may_double { cut.limit } else { cut.limit / 4 })
+        self.successes.keep(self.span, sample);
+        self.timeouts.keep(self.span, sample);
+        let successes = self.successes.count;
+        let is_due = sample.time_since(self.changed) >= self.span;
+
+        if self.timeouts.count * SUCCESSES_PER_TIMEOUT > successes {
+            // Without successes, the limit halves once in each span.
+            let running = self.limit.map_or(sample.running, |limit| limit.min(sample.running));
+            if successes > 0 || is_due {
+                let capacity = if successes > 0 { successes } else { running };
+                self.limit = Some(MIN_LIMIT.max(capacity / 2));
+                self.changed = sample.ended;
             }
-            Some(before) if 8 * successes >= 7 * before => None,
-            // A handler that has lost throughput has changed since the last probe.
-            _ => Some(cut.limit / 4),
-        };
-        if let Some(step) = step.filter(|_| sample.time_since(calm_since) >= sample.timeout) {
-            cut.limit += step;
-            cut.calm_since = None;
-            cut.successes_before_probe = Some(successes);
+        } else if let Some(mut limit) = self.limit {
+            // A handler that is slow whatever its load shows its capacity only with more attempts.
+            if is_due {
+                limit += limit.div_ceil(4);
+                self.changed = sample.ended;
+            }
+            self.limit = Some(limit.max(successes / 2)).filter(|it| *it <= self.peak_running);
+
+            if self.limit.is_none() {
+                self.peak_running = 0;
+            }
         }
-
-        if cut.limit > cut.overload {
-            self.cut = None;
-        }
-    }
-
-    fn forget_old_successes(&mut self, sample: Sample) {
-        let is_old = |(start, _): &(Timestamp, usize)| sample.time_since(*start) > sample.timeout;
-
-        while self.successes.front().is_some_and(is_old) {
-            self.successes.pop_front();
-        }
-    }
-
-    fn recent_successes(&self) -> usize {
-        self.successes.iter().map(|(_, count)| count).sum()
     }
 }

@@ -12,7 +12,7 @@ use super::overload::{Overload, Sample};
 use super::pacer::Pacer;
 use super::throttling::{Throttle, Throttling};
 use crate::protocol::HTTP_TIMEOUT;
-use crate::state::{Ending, RunId};
+use crate::state::{Ending, FencingToken, RunId};
 
 /// Maximum delay that the `Retry-After` of a response can cause.
 pub(crate) const MAX_RETRY_AFTER: Duration = Duration::from_secs(3_600);
@@ -25,6 +25,7 @@ const MIN_OWN_THROTTLES: u32 = 4;
 /// How an attempt of a task has ended.
 pub(crate) struct AttemptEnd<'a> {
     pub(crate) run: RunId,
+    pub(crate) token: Option<FencingToken>,
     /// `Unknown` for a lost attempt, and `Cancelled` for one that a drain has stopped.
     pub(crate) ending: Ending,
     pub(crate) cause: &'a str,
@@ -124,19 +125,24 @@ impl Queue {
         };
 
         let duration = now.duration_since(end.start).try_into().unwrap_or_default();
-        let sample = Sample { ended: now, duration, timeout, running: end.running };
-        match end.ending {
-            Ending::Succeeded => self.overload.count_success(sample),
-            Ending::TimedOut => {
-                if let Some(limit) = self.overload.count_timeout(sample) {
-                    tracing::warn!(
-                        "job {} has overloaded its handler, so at most {limit} of its tasks run for \
-                         now; set maxActiveRuns",
-                        spec.name
-                    );
-                }
-            }
-            _ => self.overload.end_streak(),
+        let sample =
+            Sample { token: end.token, ended: now, duration, timeout, running: end.running };
+        let was_limited = self.overload.limit().is_some();
+
+        if end.ending == Ending::Succeeded {
+            self.overload.count_success(sample);
+        } else if end.ending == Ending::TimedOut
+            || end.status == Some(StatusCode::GATEWAY_TIMEOUT.as_u16())
+        {
+            self.overload.count_timeout(sample);
+        }
+
+        if let Some(limit) = self.overload.limit().filter(|_| !was_limited) {
+            tracing::warn!(
+                "job {} has overloaded its handler, so at most {limit} of its tasks run for now; \
+                 set maxActiveRuns",
+                spec.name
+            );
         }
     }
 

@@ -75,6 +75,7 @@ impl Scheduler {
             self.record(Change::Task(TaskChange::Repeat(job.clone(), runs.into(), now)));
         }
         self.release_queue(&job);
+        self.queues.end_overload(&job);
         self.queues.resume(&job, now);
         Ok(runs)
     }
@@ -187,6 +188,7 @@ impl Scheduler {
         let Some(known) = self.model.known(&run.job) else { return Verdict::Ordinary };
 
         let start = run.tries.map_or(now, |tries| tries.latest);
+        let token = run.token;
         let running = self.model.index.running_count(&run.job);
 
         let mut losses = lost_attempts(run);
@@ -198,8 +200,17 @@ impl Scheduler {
 
         let status = self.reported.as_ref().and_then(|reported| reported.status);
         let retry_after = self.reported.as_ref().and_then(|reported| reported.retry_after);
-        let end =
-            AttemptEnd { run: id, ending, cause, status, retry_after, losses, start, running };
+        let end = AttemptEnd {
+            run: id,
+            token,
+            ending,
+            cause,
+            status,
+            retry_after,
+            losses,
+            start,
+            running,
+        };
         let verdict = self.queues.judge(&known.spec, &end, now);
         if ending != Ending::Succeeded {
             self.set_demoted(id, matches!(verdict, Verdict::Throttled(_)));
