@@ -15,6 +15,8 @@ pub struct QueuePolicy {
     pub final_statuses: Vec<u16>,
     /// The value of `maxBodySize`; see [`Self::body_limit`].
     pub max_body_bytes: Option<usize>,
+    /// Whether a throttled task waits alone (`throttling: Task`), instead of pausing its queue.
+    pub throttles_tasks: bool,
 }
 
 impl QueuePolicy {
@@ -22,6 +24,12 @@ impl QueuePolicy {
     pub const DEFAULT_BODY_LIMIT: usize = 256 << 10;
     /// The highest `maxBodySize`. Bodies are in the memory and the Raft log of every node.
     pub const MAX_BODY_LIMIT: usize = 2 << 20;
+
+    /// Whether status 429 and `Retry-After` delay a task without using a retry.
+    #[must_use]
+    pub fn obeys_throttling(&self) -> bool {
+        self.interval.is_some() || self.throttles_tasks
+    }
 
     /// Maximum size of a task's body.
     #[must_use]

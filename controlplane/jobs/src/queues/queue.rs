@@ -153,12 +153,15 @@ impl Queue {
 
         let is_throttled =
             end.status == Some(StatusCode::TOO_MANY_REQUESTS.as_u16()) || end.retry_after.is_some();
-        if !is_throttled || spec.queue.interval.is_none() {
+        if !is_throttled || !spec.queue.obeys_throttling() {
             return Verdict::Ordinary;
         }
 
         let pause = end.retry_after.unwrap_or_default().clamp(MIN_PAUSE, MAX_RETRY_AFTER);
-        let Throttle { own_throttles, is_selective } = self.throttling.count_throttle(end.run);
+        let Throttle { own_throttles, is_selective } = match spec.queue.throttles_tasks {
+            true => self.throttling.count_own_throttle(end.run),
+            false => self.throttling.count_throttle(end.run),
+        };
         let backoff =
             pause.saturating_mul(2_u32.saturating_pow(own_throttles)).min(MAX_RETRY_AFTER);
         if own_throttles >= MIN_OWN_THROTTLES {

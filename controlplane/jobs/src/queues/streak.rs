@@ -51,7 +51,7 @@ pub(super) fn recount(state: &State, spec: &JobSpec, tasks: &JobTasks) -> Option
 }
 
 fn failed_attempts(spec: &JobSpec, run: &Run) -> u32 {
-    if spec.queue.interval.is_none() {
+    if !spec.queue.obeys_throttling() {
         return run.failures;
     }
 

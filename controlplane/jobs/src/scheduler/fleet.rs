@@ -231,7 +231,7 @@ impl Fleet {
         // The first few workers suffice for a job that holds little.
         let mut free = 0;
         open.filter_map(|(_, id)| self.get(*id)).any(|worker| {
-            free += worker.free_spare_slots(demand.kind);
+            free += worker.free_spare_slots(&demand);
             crate::shares::may_grow(held, free)
         })
     }

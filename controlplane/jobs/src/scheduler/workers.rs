@@ -213,17 +213,19 @@ impl Worker {
         [self.offer.commands, self.offer.requests][kind]
     }
 
-    /// The free spare slots. They are a part of the slots that tasks hold, so a worker without tasks
-    /// has none.
-    pub(super) fn free_spare_slots(&self, kind: usize) -> usize {
-        let spare = shares::spare(self.taken_by_tasks[kind] as usize);
-        spare.saturating_sub(self.spare_taken[kind] as usize)
+    /// The free spare slots for `demand`. They are a part of the slots that tasks hold, so a worker
+    /// without tasks has none.
+    pub(super) fn free_spare_slots(&self, demand: &Demand) -> usize {
+        let held = self.taken_by_tasks[demand.kind] as usize;
+        let reserved = if demand.needs_tasks { 0 } else { shares::reserved(held) };
+
+        (shares::spare(held) + reserved).saturating_sub(self.spare_taken[demand.kind] as usize)
     }
 
     pub(super) fn has_free_slot(&self, demand: &Demand) -> bool {
         match demand.is_spare {
             false => self.taken[demand.kind] < self.slots(demand.kind),
-            true => self.free_spare_slots(demand.kind) > 0,
+            true => self.free_spare_slots(demand) > 0,
         }
     }
 

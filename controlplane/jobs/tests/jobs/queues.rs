@@ -535,3 +535,43 @@ fn a_hung_queue_that_holds_all_slots_is_reported() {
     (0..8).for_each(|_| _ = harness.end("crm", Succeeded));
     assert!(stuck(&harness).is_empty());
 }
+
+#[test]
+#[ignore = "ci: slow"]
+fn five_hung_queues_leave_slots_to_a_schedule() {
+    let queues = [("a", 300), ("b", 60), ("c", 20), ("d", 10), ("e", 10)];
+    let mut documents: Vec<_> = queues.iter().map(|(name, _)| http_job(name, "")).collect();
+    documents.push(http_job("tick", "schedule: '* * * * *'"));
+
+    let mut harness = Harness::new(&documents);
+    harness.offer.requests = 256;
+    harness.fail_over();
+    for (name, tasks) in queues {
+        enqueue(&mut harness, name, empty_tasks(tasks)).expect("room");
+        harness.after(1);
+    }
+    assert_eq!(harness.running.len(), 256 + 64);
+
+    assert!(harness.after(60).ends_with(" tick"));
+    assert_eq!(harness.running.len(), 256 + 64 + 1);
+}
+
+#[test]
+fn with_throttling_task_only_that_task_waits_twice_as_long_each_time() {
+    for queue in ["queue: {throttling: Task}", "queue: {throttling: Task, rate: 50}"] {
+        let mut harness = Harness::new(&[http_job("a", queue)]);
+        enqueue(&mut harness, "a", empty_tasks(1)).expect("room");
+        harness.after(0);
+
+        for wait in [5, 10, 20] {
+            respond(&mut harness, 429, Some(5));
+            enqueue(&mut harness, "a", empty_tasks(1)).expect("room");
+            assert_eq!(harness.after(1), "a", "{queue}");
+            harness.end("a", Succeeded);
+
+            assert_eq!(harness.after(wait - 2), "", "{queue}");
+            harness.after(1);
+            assert_eq!(running(&harness), [1], "{queue}");
+        }
+    }
+}

@@ -154,6 +154,13 @@ static QUEUE: &[Field] = &[
         "Maximum size of a task's body, up to 2mb. Larger ones get 413.",
     )
     .since(7),
+    with_default(
+        "throttling",
+        "Queue",
+        one_of(&["Queue", "Task"]),
+        "What a 429 or Retry-After delays: the Queue, if it has a rate, or only that Task.",
+    )
+    .since(8),
 ];
 
 const HISTORY: FieldType = FieldType::Whole { least: 0, max: 1_000 };

@@ -205,6 +205,7 @@ fn queue_policy(spec: &Node, reader: &mut ModelReader<'_>) -> QueuePolicy {
         max_lost_attempts: count("maxLostAttempts"),
         final_statuses: statuses.filter_map(|node| u16::try_from(node.whole()?).ok()).collect(),
         max_body_bytes: queue.get("maxBodySize").and_then(|node| max_body_bytes(node, reader)),
+        throttles_tasks: queue.get("throttling").and_then(Node::text) == Some("Task"),
     }
 }
 
