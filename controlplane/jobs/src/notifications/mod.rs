@@ -103,6 +103,10 @@ pub struct Alert {
     pub failed: bool,
     /// Whether a run was overdue since the job's last success.
     pub overdue: bool,
+    /// Whether a webhook has yet to be told the number of failed tasks. Older releases ignore this
+    /// field.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unreported: bool,
 }
 
 /// Tracks the last success of a job that sets `noSuccessWithin`, which alerts if no run succeeds in

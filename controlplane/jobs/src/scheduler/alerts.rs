@@ -15,11 +15,7 @@ use crate::state::{Change, Ending, Run, RunId};
 /// one notification at the end of the step.
 const MAX_REPORTED_ITEMS: u32 = 10;
 
-/// Number of a job's undelivered notifications from which a webhook gets no more about its tasks.
-/// Each has the number of all failed ones.
-const MAX_TASK_BACKLOG: usize = 10;
-
-fn notifies_once(model: &Model, root: &str) -> bool {
+pub(super) fn notifies_once(model: &Model, root: &str) -> bool {
     model.known(root).is_some_and(|known| known.spec.alerts.notifies_once)
 }
 
@@ -79,7 +75,7 @@ impl Scheduler {
                 };
                 let failed = alert.failed
                     && delays_recovery(&self.model, id, std::slice::from_ref(&run.job));
-                let next = Alert { failed, overdue };
+                let next = Alert { failed, overdue, unreported: false };
                 if next == alert {
                     return;
                 }
@@ -91,35 +87,12 @@ impl Scheduler {
         let mut incident = Incident { output: output.into(), ..incident(event, id, run) };
         if run.task.is_some() && event == JobEvent::Failed {
             incident.details.count = Some(failed_tasks + 1);
-            return self.raise_for_task(incident, next, now);
+            return self.report_failed_task(incident, now);
         }
         if event == JobEvent::Recovered {
             self.queue_alerts.end_burst(&incident.job);
         }
         self.raise_for_step(incident, next, now);
-    }
-
-    /// Like [`Self::raise`] for a failed task. With `notifyOnce`, only the first of a burst is
-    /// posted at once.
-    fn raise_for_task(&mut self, incident: Incident, alert: Alert, now: Timestamp) {
-        let job = incident.job.clone();
-        let unfolded = match notifies_once(&self.model, &job) {
-            true => self.queue_alerts.fold_failure(incident, now),
-            false => Some(incident),
-        };
-
-        if let Some(incident) = unfolded {
-            self.raise_to(incident, alert, self.task_webhooks(&job), now);
-        }
-    }
-
-    /// The webhooks of a job that have room for a notification about its tasks.
-    pub(super) fn task_webhooks(&self, job: &JobName) -> Vec<Webhook> {
-        let notifications = self.model.state.notifications();
-
-        let mut webhooks = self.model.webhooks(job, None);
-        webhooks.retain(|it| notifications.backlog_of(job, &it.url) < MAX_TASK_BACKLOG);
-        webhooks
     }
 
     /// Like [`Self::raise`], but leaves the event to the end of the pipeline if that has `notifyOnce`.
@@ -168,7 +141,7 @@ impl Scheduler {
         if alert.overdue && !is_overdue || recovers {
             let cause = "all steps have ended".into();
             let incident = Incident { cause, ..incident(JobEvent::Recovered, first, run) };
-            self.raise(incident, Alert { failed: stays_failed, overdue: is_overdue }, now);
+            self.raise(incident, Alert { failed: stays_failed, overdue: is_overdue, ..alert }, now);
         }
     }
 
@@ -206,14 +179,17 @@ impl Scheduler {
         webhooks: Vec<Webhook>,
         now: Timestamp,
     ) {
-        let job = &incident.job;
         // A failure is stored also without webhooks: its run can leave the history, and the next
         // scheduler must still report it.
         let alert = Alert { overdue: alert.overdue && !webhooks.is_empty(), ..alert };
+        self.set_alert(&incident.job, alert);
+        self.post(&incident, webhooks, now);
+    }
+
+    pub(super) fn set_alert(&mut self, job: &JobName, alert: Alert) {
         if alert != self.model.state.notifications().alert(job) {
             self.record(Change::Notification(NotificationChange::Alert(job.clone(), alert)));
         }
-        self.post(&incident, webhooks, now);
     }
 
     /// Adds a notification for each webhook that subscribes to the incident's event.

@@ -210,6 +210,7 @@ impl Scheduler {
         scheduler.set_jobs(jobs, revision, now);
         scheduler.remove_deleted(gone);
         scheduler.queues.restore_health(&scheduler.model.state, &scheduler.model.jobs);
+        scheduler.resume_bursts();
         scheduler.begin_review();
         scheduler
     }
@@ -226,6 +227,7 @@ impl Scheduler {
         scheduler.model.graphs = Graphs::new(&scheduler.model.jobs);
         scheduler.requeue_waiting();
         scheduler.queues.restore_health(&scheduler.model.state, &scheduler.model.jobs);
+        scheduler.resume_bursts();
         scheduler.begin_review();
         scheduler
     }

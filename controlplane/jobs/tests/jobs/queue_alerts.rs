@@ -64,3 +64,40 @@ fn a_backlog_recovers_only_once_it_has_caught_up() {
         assert_eq!(caught_up, ["Recovered: exit"], "{limit}");
     }
 }
+
+fn fail_tasks(harness: &mut Harness, count: usize) {
+    enqueue(harness, "a", empty_tasks(count)).expect("room");
+    harness.after(0);
+    (0..count).for_each(|_| _ = harness.end("a", Failed));
+}
+
+#[test]
+fn a_new_scheduler_reports_the_rest_of_a_burst_once() {
+    let mut harness = queue("notifyOnce: true");
+    fail_tasks(&mut harness, 30);
+    assert_eq!(deliver(&mut harness), ["Failed: exit"]);
+
+    for expected in [&["Failed: 30 tasks have failed; the latest: exit"][..], &[]] {
+        harness.fail_over();
+        harness.after(1);
+        assert_eq!(deliver(&mut harness), expected);
+    }
+}
+
+#[test]
+fn a_slow_receiver_gets_the_true_count_last() {
+    for is_restarted in [false, true] {
+        let mut harness = queue("");
+        fail_tasks(&mut harness, 30);
+        if is_restarted {
+            harness.fail_over();
+        }
+
+        harness.after(5);
+        assert_eq!(deliver(&mut harness).len(), 10);
+        harness.after(1);
+        assert_eq!(deliver(&mut harness), ["Failed: 30 tasks have failed; the latest: exit"]);
+        harness.after(3_600);
+        assert!(deliver(&mut harness).is_empty());
+    }
+}
