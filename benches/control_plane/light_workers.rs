@@ -83,14 +83,22 @@ pub(super) fn measure() {
     let scheduler = (0..NODES).find(|n| metric(*n, "corelane_jobs") > 0.0).expect("a scheduler");
     let killed = Timestamp::now();
     cluster.nodes[scheduler].signal(Signal::KILL);
+    let others = || (0..NODES).filter(|n| *n != scheduler);
+    let is_back = |n| metric(n, "corelane_job_workers") >= (workers + NODES - 1) as f64;
+    eventually("all workers have returned", LONG, || {
+        sleep(Duration::from_millis(500));
+        others().any(is_back)
+    });
+    let returned = Timestamp::now().duration_since(killed).unsigned_abs();
     let starts = collect_until(&received, period, killed + CHECKED);
-    let retried = (0..NODES).filter(|n| *n != scheduler).map(|n| metric(n, RETRIED)).sum::<f64>();
+    let retried = others().map(|n| metric(n, RETRIED)).sum::<f64>();
     stop.stop();
     simulation.join().expect("the simulation").expect("an event loop");
 
     println!("{workers} simulated workers, {jobs} jobs that are due every {period:#}:");
     report_times(&starts, period, began, killed);
     report_delivery(&starts, jobs, period, killed + CHECKED);
+    println!("... scheduler killed, until all workers are back: {returned:.1?}");
     println!("... the next scheduler repeated {retried} attempts that it had given up");
     if std::env::args().any(|arg| arg == "--timeline") {
         print_timeline(&starts, period, killed);

@@ -2,6 +2,7 @@
 //!
 //! When most workers fall silent together, the cause is more likely the network or an overloaded
 //! scheduler than their death. Repeating their runs would add load, so their leases are extended.
+//! The same holds while workers are still returning to a new scheduler.
 
 use std::time::Duration;
 
@@ -19,6 +20,8 @@ struct Lease {
     /// Whether the worker fell silent in an outage. This lasts while others return, so that the
     /// first to return do not take over the runs of the last.
     is_extended: bool,
+    /// Whether the worker has had no contact with this scheduler yet.
+    is_inherited: bool,
 }
 
 impl Lease {
@@ -42,13 +45,15 @@ pub struct LeaseChanges {
 pub struct Leases {
     leases: FastMap<WorkerId, Lease>,
     outage_factor: u32,
+    /// When the latest worker has connected.
+    last_arrival: Option<Duration>,
 }
 
 impl Leases {
     /// In an outage, leases last `outage_factor` times as long.
     #[must_use]
     pub fn new(outage_factor: u32) -> Self {
-        Self { leases: FastMap::default(), outage_factor }
+        Self { leases: FastMap::default(), outage_factor, last_arrival: None }
     }
 
     /// Starts or renews a lease, and returns whether it had been extended.
@@ -59,8 +64,32 @@ impl Leases {
         runs_commands: bool,
         now: Duration,
     ) -> bool {
-        let lease = Lease { renewed: now, timeout, runs_commands, is_extended: false };
-        self.leases.insert(worker, lease).is_some_and(|old| old.is_extended)
+        let lease =
+            Lease { renewed: now, timeout, runs_commands, is_extended: false, is_inherited: false };
+        let old = self.leases.insert(worker, lease);
+
+        if old.is_none_or(|old| old.is_inherited) {
+            self.last_arrival = Some(now);
+        }
+        old.is_some_and(|old| old.is_extended)
+    }
+
+    /// Starts the lease of a worker that had running attempts under the previous scheduler.
+    pub fn inherit(&mut self, worker: WorkerId, timeout: Duration) {
+        let lease = Lease {
+            renewed: Duration::ZERO,
+            timeout,
+            runs_commands: worker.is_light(),
+            is_extended: false,
+            is_inherited: true,
+        };
+        self.leases.insert(worker, lease);
+    }
+
+    /// Whether workers are still returning to this scheduler, which then waits for the others.
+    pub(super) fn are_workers_returning(&self, timeout: Duration, now: Duration) -> bool {
+        now <= timeout * self.outage_factor
+            && self.last_arrival.is_some_and(|arrival| now - arrival <= timeout / 2)
     }
 
     pub(super) fn remove(&mut self, worker: WorkerId) {
@@ -89,13 +118,16 @@ impl Leases {
         let is_outage = self.outage_factor > 1
             && (self.is_majority_silent(now, |_| true)
                 || self.is_majority_silent(now, |lease| lease.runs_commands));
+        let inherited = self.leases.values().find(|lease| lease.is_inherited);
+        let are_returning = inherited.is_some_and(|it| self.are_workers_returning(it.timeout, now));
+
         self.leases.retain(|worker, lease| {
             if is_outage && lease.is_silent(now) && !lease.is_extended {
                 lease.is_extended = true;
                 changes.extended.push(*worker);
             }
             let length = lease.timeout * if lease.is_extended { self.outage_factor } else { 1 };
-            let is_valid = now - lease.renewed <= length;
+            let is_valid = now - lease.renewed <= length || lease.is_inherited && are_returning;
             changes.expired.extend((!is_valid).then_some((*worker, length)));
             is_valid
         });
@@ -152,6 +184,23 @@ mod tests {
     #[test]
     fn the_last_worker_to_return_keeps_its_lease() {
         assert_eq!(expiry(3, (4, 4), |worker, second| second >= 28 - 5 * worker), None);
+    }
+
+    #[test]
+    fn a_new_scheduler_waits_while_workers_return() {
+        for (last_return, expected) in [(2, 11), (17, 23), (99, 31)] {
+            let mut leases = Leases::new(3);
+            leases.inherit(WorkerId(0), TIMEOUT);
+
+            let expiry = (0..100).find(|&second| {
+                let now = Duration::from_secs(second);
+                for worker in 0..=second.min(last_return) {
+                    leases.renew(WorkerId(1 + worker), TIMEOUT, true, now);
+                }
+                !leases.check(now, |_| false).expired.is_empty()
+            });
+            assert_eq!(expiry, Some(expected), "{last_return}");
+        }
     }
 
     #[test]

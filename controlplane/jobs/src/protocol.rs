@@ -36,6 +36,8 @@ pub(super) const RELAY_SUBMIT: u8 = 16;
 pub(super) const RELAY_COLLECT: u8 = 17;
 pub(super) const LIGHT_OUTPUT: u8 = 18;
 pub(super) const RELAY_ALIVE: u8 = 21;
+/// Asks the scheduler's node for the number of workers. Older releases reject it.
+pub(super) const FLEET_SIZE: u8 = 23;
 
 /// How long a scheduler keeps responding to workers after a Raft majority last confirmed its
 /// leadership.

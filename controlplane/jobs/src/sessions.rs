@@ -20,7 +20,7 @@ const LOG_TARGET: &str = "controlplane::jobs::conductor";
 /// that the scheduler thread was stalled, and only this much of it counts against the leases.
 const MAX_TICK: Duration = Duration::from_millis(1_100);
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
-/// Upper bound on how long a new scheduler waits for workers to reconnect (normally
+/// Upper bound on how long a new scheduler waits for workers if none is returning (normally
 /// `--worker-timeout`), since user requests wait too.
 const MAX_RECONNECT_TIME: Duration = Duration::from_secs(15);
 /// How long a cordoned `corelane worker` process may be absent before its cordon is removed.
@@ -58,7 +58,7 @@ impl Sessions {
         scheduler.set_awaiting_workers(epoch > 1);
         let mut leases = Leases::new(shared.options.worker_outage_factor);
         for worker in scheduler.expected() {
-            leases.renew(worker, shared.options.worker_timeout, worker.is_light(), Duration::ZERO);
+            leases.inherit(worker, shared.options.worker_timeout);
         }
         Self {
             shared,
@@ -183,7 +183,8 @@ impl Sessions {
         }
         self.next_expiry = self.uptime + EXPIRY_INTERVAL;
         let uptime = self.uptime;
-        if uptime >= self.shared.options.worker_timeout.min(MAX_RECONNECT_TIME) {
+        let timeout = self.shared.options.worker_timeout.min(MAX_RECONNECT_TIME);
+        if uptime >= timeout && !self.leases.are_workers_returning(timeout, uptime) {
             scheduler.set_awaiting_workers(false);
         }
         if uptime >= self.next_cordon_check {

@@ -84,7 +84,13 @@ impl WorkerGateway {
                 let nodes =
                     if checksum(nodes) == nodes_checksum { Vec::new() } else { nodes.to_vec() };
                 let timeout = self.0.options.worker_timeout;
-                Ok(HeartbeatResponse { worker, channel, timeout, nodes })
+                Ok(HeartbeatResponse {
+                    worker,
+                    channel,
+                    timeout,
+                    nodes,
+                    workers: self.0.fleet_size(),
+                })
             }
             Ok(other) => Err(failure(other)),
             Err(_) => Err(ProtocolError::Busy),

@@ -47,6 +47,9 @@ struct HeartbeatResponse {
     /// The peer port addresses of all nodes, sent only if the worker's list is outdated.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     nodes: Vec<String>,
+    /// The number of connected workers; 0 from older releases.
+    #[serde(default)]
+    workers: usize,
 }
 
 fn checksum(nodes: &[String]) -> u32 {

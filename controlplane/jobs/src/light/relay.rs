@@ -9,6 +9,7 @@
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::io;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -20,9 +21,9 @@ use tokio::time::{Instant, sleep, timeout};
 use super::gateway::BUSY_AFTER;
 use crate::job_state::{JobState, LONG, RETRY_DELAY, SchedulerLocation, call, lock};
 use crate::protocol::{
-    Channel, Heartbeat, Order, Poll, ProtocolError, RELAY_ALIVE, RELAY_COLLECT, RELAY_SUBMIT,
+    Channel, FLEET_SIZE, Heartbeat, Order, Poll, ProtocolError, RELAY_ALIVE, RELAY_COLLECT,
+    RELAY_SUBMIT,
 };
-use crate::queued_heartbeats::QueuedHeartbeats;
 use crate::state::WorkerId;
 
 /// How long requests wait for an election before their workers are sent to another node.
@@ -101,6 +102,8 @@ pub(crate) struct Relay {
     inbound: Mutex<HashMap<u64, InboundLink>>,
     /// This node's job state, for the tasks that serve worker requests relayed by other nodes.
     state: OnceLock<std::sync::Weak<JobState>>,
+    /// The number of workers, as the scheduler's node has last reported it.
+    fleet_size: AtomicUsize,
 }
 
 impl Relay {
@@ -127,6 +130,14 @@ impl JobState {
         let (reply, outcome) = oneshot::channel();
         let _ = queue.send(Queued { worker, request, reply });
         outcome.await.unwrap_or(Err(ProtocolError::SchedulerChanged))
+    }
+
+    /// The number of workers that are connected to the scheduler, as far as this node knows.
+    pub(crate) fn fleet_size(&self) -> usize {
+        match self.is_scheduler() {
+            true => self.metrics().workers,
+            false => self.relay.fleet_size.load(Ordering::Relaxed),
+        }
     }
 
     async fn serve_request(&self, worker: WorkerId, request: Request) -> Outcome {
@@ -211,7 +222,7 @@ async fn run_links(state: Arc<JobState>, mut queue: mpsc::UnboundedReceiver<Queu
                 Err(error) = run_link(peers, &mut queue, &mut last_contact) => {
                     tracing::debug!(%error, "the relay for workers has lost the scheduler");
                 }
-                Err(error) = report_alive(peer, &state.queued_heartbeats) => {
+                Err(error) = report_alive(peer, &state) => {
                     tracing::debug!(%error, "the relay for workers cannot reach the scheduler");
                 }
                 () = state.lead_changed(lead) => {}
@@ -233,13 +244,22 @@ async fn run_links(state: Arc<JobState>, mut queue: mpsc::UnboundedReceiver<Queu
 }
 
 /// Reports to the scheduler's node whose heartbeats wait in this relay, until that node is unreachable.
-async fn report_alive(mut peer: Peer, queued: &QueuedHeartbeats) -> io::Result<Infallible> {
+/// Also fetches the number of workers.
+async fn report_alive(mut peer: Peer, state: &JobState) -> io::Result<Infallible> {
     loop {
-        match call::<()>(&mut peer, RELAY_ALIVE, &queued.workers(), ALIVE_TIMEOUT).await {
-            // Older releases reject the call, which shows that they are reachable, too.
-            Err(error) if rejection_message(&error).is_none() => return Err(error),
-            _ => sleep(ALIVE_INTERVAL).await,
+        let queued = state.queued_heartbeats.workers();
+        let fleet_size = async {
+            call::<()>(&mut peer, RELAY_ALIVE, &queued, ALIVE_TIMEOUT).await?;
+            call(&mut peer, FLEET_SIZE, &(), ALIVE_TIMEOUT).await
+        };
+
+        match fleet_size.await {
+            Ok(workers) => state.relay.fleet_size.store(workers, Ordering::Relaxed),
+            // Older releases reject the calls, which shows that they are reachable, too.
+            Err(error) if rejection_message(&error).is_some() => {}
+            Err(error) => return Err(error),
         }
+        sleep(ALIVE_INTERVAL).await;
     }
 }
 

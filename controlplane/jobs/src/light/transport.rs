@@ -26,6 +26,18 @@ const MIN_WORKER_TIMEOUT: Duration = Duration::from_secs(6);
 /// Delay before warning about a duplicate worker. After a restart, the scheduler takes a few
 /// seconds to accept the new process.
 const DUPLICATE_WARNING_AFTER: Duration = Duration::from_secs(10);
+/// The time that each worker adds to the period over which idle ones spread their reconnects. It
+/// leaves the nodes 400 TLS handshakes a second.
+const SPREAD_PER_WORKER: Duration = Duration::from_millis(5);
+
+/// The period over which idle workers spread a reconnect, after `failures` earlier ones in a row.
+fn reconnect_spread(fleet_size: usize, timeout: Duration, failures: u32) -> Duration {
+    let whole = SPREAD_PER_WORKER.saturating_mul(fleet_size.try_into().unwrap_or(u32::MAX));
+
+    // If only the worker's node has failed, the scheduler still assigns runs to it. So the first
+    // attempt comes well within the lease.
+    whole.min((timeout / 3).saturating_mul(2_u32.saturating_pow(failures)))
+}
 
 pub(super) struct LightTransport {
     key: u64,
@@ -38,6 +50,9 @@ pub(super) struct LightTransport {
     epoch: Cell<u64>,
     nodes_checksum: Cell<u32>,
     timeout: Cell<Duration>,
+    fleet_size: Cell<usize>,
+    /// The number of sessions that have failed since the last heartbeat.
+    failures: Cell<u32>,
     duplicate_since: Cell<Option<Instant>>,
     pub(super) is_draining: Cell<bool>,
     /// The worker's ID, once the scheduler has accepted a heartbeat.
@@ -55,6 +70,8 @@ impl LightTransport {
             epoch: Cell::new(0),
             nodes_checksum: Cell::new(0),
             timeout: Cell::new(MIN_WORKER_TIMEOUT),
+            fleet_size: Cell::new(0),
+            failures: Cell::new(0),
             duplicate_since: Cell::new(None),
             is_draining: Cell::new(false),
             id: watch::Sender::new(None),
@@ -125,12 +142,14 @@ impl Transport for LightTransport {
         let heartbeat = Heartbeat { epoch: Some(self.epoch.get()), ..heartbeat };
         let response =
             self.call(&self.heartbeats, calls::WORKER_HEARTBEAT, heartbeat, HEARTBEAT_TIMEOUT);
-        let HeartbeatResponse { worker, channel, timeout, nodes } = response.await?;
+        let HeartbeatResponse { worker, channel, timeout, nodes, workers } = response.await?;
         if !nodes.is_empty() {
             self.nodes_checksum.set(checksum(&nodes));
             self.heartbeats.lock().await.set_nodes(nodes);
         }
         self.timeout.set(timeout);
+        self.fleet_size.set(workers);
+        self.failures.set(0);
         self.duplicate_since.set(None);
         self.backoff.lock().await.reset();
         self.id.send_if_modified(|id| id.replace(worker).is_none());
@@ -139,6 +158,17 @@ impl Transport for LightTransport {
 
     async fn poll(&self, poll: Poll) -> Result<Vec<Order>, ProtocolError> {
         self.call(&self.polls, calls::WORKER_POLL, poll, LIGHT_POLL_WAIT + 2 * BUSY_AFTER).await
+    }
+
+    fn idle_pause(&self, error: &ProtocolError) -> Duration {
+        // These come from the scheduler, so the connection stands.
+        if matches!(error, ProtocolError::WrongEpoch(_) | ProtocolError::DuplicateWorker) {
+            return Duration::ZERO;
+        }
+
+        let failures = self.failures.replace(self.failures.get().saturating_add(1));
+        let spread = reconnect_spread(self.fleet_size.get(), self.timeout.get(), failures);
+        spread / 1_000 * (net::runtime::random() % 1_000) as u32
     }
 
     async fn pause_after(&self, error: &ProtocolError) {
@@ -156,5 +186,19 @@ impl Transport for LightTransport {
                 self.backoff.lock().await.wait_after(&error).await;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_spread_grows_to_the_size_of_the_fleet() {
+        let timeout = Duration::from_secs(9);
+        let spreads = |workers| [0, 1, 2, 99].map(|it| reconnect_spread(workers, timeout, it));
+
+        assert_eq!(spreads(2_000), [3, 6, 10, 10].map(Duration::from_secs));
+        assert_eq!(spreads(4), [Duration::from_millis(20); 4]);
     }
 }

@@ -20,7 +20,7 @@ use super::group::JobsMachine;
 use crate::disk_budget::MAKE_ROOM;
 use crate::job_state::{JobState, SchedulerLocation};
 use crate::protocol::{
-    ASK, HAND_OVER, HEARTBEAT, LIGHT_OUTPUT, OUTPUT, POLL, ProtocolError, RELAY_ALIVE,
+    ASK, FLEET_SIZE, HAND_OVER, HEARTBEAT, LIGHT_OUTPUT, OUTPUT, POLL, ProtocolError, RELAY_ALIVE,
     RELAY_COLLECT, RELAY_SUBMIT,
 };
 use crate::state::WorkerId;
@@ -176,6 +176,7 @@ impl JobState {
                 self.queued_heartbeats.add_remote(read(body)?);
                 written(&())
             }
+            FLEET_SIZE => written(&self.fleet_size()),
             LIGHT_OUTPUT => written(&self.request_output(read(body)?).await),
             CLOCK => written(&jiff::Timestamp::now().as_millisecond()),
             MAKE_ROOM => written(&self.disk.release_spare()),

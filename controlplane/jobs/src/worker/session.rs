@@ -6,7 +6,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::Worker;
 use crate::protocol::{AttemptResult, Channel, Heartbeat, Order, Poll, ProtocolError};
@@ -41,6 +41,11 @@ pub(crate) trait Transport {
     async fn scheduler_changed(&self);
     async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<Channel, ProtocolError>;
     async fn poll(&self, poll: Poll) -> Result<Vec<Order>, ProtocolError>;
+    /// The further time that a worker without attempts waits after `error`. It leaves the nodes to the
+    /// workers whose leases run.
+    fn idle_pause(&self, _error: &ProtocolError) -> Duration {
+        Duration::ZERO
+    }
     /// Backs off after a session has failed with `error`.
     async fn pause_after(&self, error: &ProtocolError);
 }
@@ -57,6 +62,10 @@ impl<T: Transport> Worker<T> {
                 _ => tracing::debug!("the session with the scheduler has ended: {error}"),
             }
             self.transport.pause_after(&error).await;
+
+            if self.running() == 0 && self.results.borrow().is_empty() {
+                sleep(self.transport.idle_pause(&error)).await;
+            }
         }
     }
 
