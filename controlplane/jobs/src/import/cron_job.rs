@@ -191,8 +191,14 @@ fn with_kubernetes_days(schedule: &str) -> String {
 /// Converts the retry limit and the deadline.
 fn attempts(name: &str, job: &Value, spec: &mut Value, notes: &mut Vec<String>) {
     let pod = &job["template"]["spec"];
+    let written = &job["backoffLimit"];
+    let limit = written.as_u64().or_else(|| written.as_str()?.parse().ok());
+    if limit.is_none() && !written.is_null() {
+        notes.push(format!("{name}: backoffLimit is no number, so {BACKOFF_LIMIT} is used"));
+    }
+
     let tries = match pod["restartPolicy"].as_str() {
-        Some("Never" | "OnFailure") | None => job["backoffLimit"].as_u64().unwrap_or(BACKOFF_LIMIT),
+        Some("Never" | "OnFailure") | None => limit.unwrap_or(BACKOFF_LIMIT),
         Some(_) => 0,
     };
     if tries > 0 {

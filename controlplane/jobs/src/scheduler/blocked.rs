@@ -7,7 +7,7 @@ use documents::schedule::{JobName, JobSpec};
 use super::Scheduler;
 use super::fleet::Fleet;
 use super::model::Model;
-use super::status::{NO_WORKER, WorkerStatus};
+use super::status::{WorkerStatus, no_worker_for};
 use super::task_backup::HELD;
 use super::workers::{Demand, Target};
 use crate::state::WorkerId;
@@ -21,7 +21,7 @@ impl Fleet {
     fn obstacle(&self, spec: &JobSpec) -> Option<String> {
         let demand = Demand::of(spec);
         if !self.can(demand.kind) {
-            return Some(NO_WORKER.into());
+            return Some(no_worker_for(spec).into());
         }
         let suitable = self.suitable(&demand, Target::Any);
         suitable.iter().all(|(_, it)| it.is_closed).then(|| self.explain(&demand, Target::Any))

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use documents::resources::listed::masked_variables;
-use documents::schedule::{ConcurrencyPolicy, Dropped, JobSpec, MissedRuns, Variables};
+use documents::schedule::{Action, ConcurrencyPolicy, Dropped, JobSpec, MissedRuns, Variables};
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +25,14 @@ pub(super) const SET_BACK: SignedDuration = SignedDuration::from_secs(60);
 pub(crate) const NO_SCHEDULER: &str = "no node schedules jobs just now";
 /// The reason given when no worker can run commands.
 pub(super) const NO_WORKER: &str = "no node runs commands: start one with --worker (`corelane serve --worker`), or add a `corelane worker`";
+
+/// The reason given when no worker can run jobs of this kind.
+pub(super) fn no_worker_for(spec: &JobSpec) -> &'static str {
+    match spec.action {
+        Action::Command(_) => NO_WORKER,
+        Action::Http(_) => "no node that sends requests has connected yet",
+    }
+}
 
 /// The status of a job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -252,15 +260,15 @@ impl Scheduler {
         })
     }
 
-    fn no_worker_reason(&self) -> &'static str {
-        if self.is_copy { NO_SCHEDULER } else { NO_WORKER }
+    fn no_worker_reason(&self, spec: &JobSpec) -> &'static str {
+        if self.is_copy { NO_SCHEDULER } else { no_worker_for(spec) }
     }
 
     /// Explains why the job's runs do not start, or why the latest one was dropped.
     pub(super) fn reason(&self, spec: &JobSpec, job: &JobRecord) -> Option<String> {
         let (name, runs) = (&spec.name, self.model.state.runs_of(&spec.name));
         if !self.workers.can(kind(spec)) {
-            return Some(self.no_worker_reason().into());
+            return Some(self.no_worker_reason(spec).into());
         }
         if job.paused {
             return Some(format!("paused; `corelane job resume {name}` continues it"));
@@ -357,7 +365,7 @@ impl Scheduler {
             return reason;
         }
         if !self.workers.can(kind(spec)) {
-            return self.no_worker_reason().into();
+            return self.no_worker_reason(spec).into();
         }
         match run.phase {
             Phase::Waiting(at) if at > self.clock && spec.check_interval().is_some() => {
@@ -368,7 +376,8 @@ impl Scheduler {
             }
             Phase::Waiting(at) if at > self.clock && run.failures > 0 => {
                 let at = whole_seconds(at);
-                format!("try {} comes at {at}: {}", run.failures + 1, run.detail)
+                let attempt = run.tries.map_or(0, |tries| tries.count) + 1;
+                format!("try {attempt} comes at {at}: {}", run.detail)
             }
             Phase::Waiting(at) if at > self.clock && run.task.is_some() => {
                 format!("it is due at {}", whole_seconds(at))

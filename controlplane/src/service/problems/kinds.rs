@@ -85,7 +85,7 @@ kinds! {
     SNAPSHOT_FAILED "snapshot_failed" Warning: "Correct the cause in the node's log, and run `BGSAVE`. Until then the journal grows.";
     BACKEND_DEGRADED "backend_degraded" Warning: "Restart or remove the failing endpoints.";
     CERTIFICATE_EXPIRING "certificate_expiring" Warning: "Renew the certificate. With ACME, the log says why it was not renewed.";
-    JOB_FAILED "job_failed" Warning: "Read `corelane job logs RUN`, and repeat the run with `corelane job run --again RUN`.";
+    JOB_FAILED "job_failed" Warning: "Read `corelane job logs RUN`, and repeat a run with `corelane job run --again RUN`, or tasks with `corelane job retry JOB`.";
     JOB_ABSENT "job_absent" Warning: "Load its document again, or drop its state with `corelane job forget JOB`.";
     JOB_SCHEDULE_HELD "job_schedule_held" Warning: "Once the clock is right, run `corelane job release`. It prints which runs may then repeat.";
     JOB_TASKS_HELD "job_tasks_held" Warning: "Start each such task with `corelane job retry JOB ID`, or delete it with `corelane job purge JOB ID` and enqueue it again.";
