@@ -11,6 +11,7 @@ use jobs::{
 use serde::Serialize;
 
 use super::client;
+use super::pages::PagePrinter;
 use super::pipelines::only_pipelines;
 use super::tasks::one_line;
 use crate::cli::args::Output;
@@ -30,11 +31,28 @@ pub(crate) struct Show {
 
 /// Runs `corelane job ls`.
 pub(crate) fn list(job: Option<&str>, namespace: &Namespace, show: Show) -> Result<(), String> {
-    let mut jobs = jobs_of(namespace.qualify_some(job)?.as_deref(), &show.server.client()?)?;
-    jobs.retain(|job| namespace.lists(&job.name));
-    if show.output == Output::Json {
-        return print_text(&json(&jobs)?);
+    let job = namespace.qualify_some(job)?;
+    let client = show.server.client()?;
+    let mut printer = PagePrinter::new(show.output, job_rows);
+    let mut after = Some(String::new());
+
+    while let Some(cursor) = after {
+        let mut page = match &job {
+            Some(job) => {
+                JobList { jobs: Vec::from_iter(job_of(job, &client)?), ..JobList::default() }
+            }
+            None => client::read(&client, &format!("/api/v1/jobs?after={cursor}"))?,
+        };
+        warn_if_stale(page.stale);
+        page.jobs.retain(|job| namespace.lists(&job.name));
+        after = page.next;
+
+        printer.print(&page.jobs)?;
     }
+    printer.finish()
+}
+
+fn job_rows(jobs: &[JobStatus]) -> Vec<Vec<String>> {
     let mut rows = vec![row(["NAME", "SCHEDULE", "STATE", "NEXT", "LAST RUN", "WHY"])];
     rows.extend(jobs.iter().map(|job| {
         let JobStatus { name, state, next, last, reason, .. } = job;
@@ -64,7 +82,7 @@ pub(crate) fn list(job: Option<&str>, namespace: &Namespace, show: Show) -> Resu
             tasks.into_iter().chain(reason.clone()).collect::<Vec<_>>().join("; "),
         ]
     }));
-    print_text(&table(&rows))
+    rows
 }
 
 /// Runs `corelane job runs`.
@@ -75,17 +93,27 @@ pub(crate) fn runs(
     show: Show,
 ) -> Result<(), String> {
     let (job, client) = (namespace.qualify_some(job)?, show.server.client()?);
-    let RunList { mut runs, next, stale } = run_list(job.as_deref(), &client)?;
-    warn_if_stale(stale);
-    if pipeline {
-        runs = only_pipelines(runs);
-    } else if let Some(next) = next {
+    let mut printer = PagePrinter::new(show.output, run_rows);
+    let mut print = |list: RunList| {
+        warn_if_stale(list.stale);
+        let mut runs = if pipeline { only_pipelines(list.runs) } else { list.runs };
+        runs.retain(|run| namespace.lists(&run.job));
+        printer.print(&runs).map(|()| list.next)
+    };
+
+    // One request for the runs of very many jobs would stall the scheduler.
+    if job.is_none() && client::read::<JobList>(&client, "/api/v1/jobs?after=")?.next.is_some() {
+        let mut next = Some(u64::MAX);
+        while let Some(before) = next {
+            next = print(client::read(&client, &format!("/api/v1/jobs/runs?before={before}"))?)?;
+        }
+    } else if let Some(next) = print(run_list(job.as_deref(), &client)?)?.filter(|_| !pipeline) {
         eprintln!("warning: tasks before run {next} are left out; the API lists all in pages");
     }
-    runs.retain(|run| namespace.lists(&run.job));
-    if show.output == Output::Json {
-        return print_text(&json(&runs)?);
-    }
+    printer.finish()
+}
+
+fn run_rows(runs: &[RunStatus]) -> Vec<Vec<String>> {
     let mut rows = vec![row(["RUN", "JOB", "SCHEDULED", "STATE", "TRIES", "TOOK", "DETAIL"])];
     // Show the NODE and ITEM columns only if some run has a value.
     let has_nodes = runs.iter().any(|run| run.node.is_some());
@@ -124,7 +152,7 @@ pub(crate) fn runs(
             row.insert(row.len() - 1, one_line(id));
         }
     }
-    print_text(&table(&rows))
+    rows
 }
 
 /// Runs `corelane job workers`.
@@ -276,15 +304,15 @@ pub(super) fn failed_run(what: &str, server: &Server) -> Result<u64, String> {
     })
 }
 
-/// Fetches the status of one job, or of all.
-pub(super) fn jobs_of(job: Option<&str>, client: &Client) -> Result<Vec<JobStatus>, String> {
-    let JobList { mut jobs, stale, .. } =
-        client::read(client, &format!("/api/v1/jobs{}", query(job)?))?;
+/// Fetches the status of one job.
+pub(super) fn job_of(job: &str, client: &Client) -> Result<Option<JobStatus>, String> {
+    let JobList { jobs, stale, .. } =
+        client::read(client, &format!("/api/v1/jobs{}", query(Some(job))?))?;
     warn_if_stale(stale);
+
     // An older node lists all.
-    let job = job.map(|job| job.strip_prefix("default/").unwrap_or(job));
-    jobs.retain(|it| job.is_none_or(|job| it.name == job));
-    Ok(jobs)
+    let job = job.strip_prefix("default/").unwrap_or(job);
+    Ok(jobs.into_iter().find(|it| it.name == job))
 }
 
 fn query(job: Option<&str>) -> Result<String, String> {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use controlplane::api::Client;
 use jobs::{JobRequest, JobResponse, JobStatus, OutputPart, RunList, RunStatus};
 
-use super::commands::{jobs_of, runs_of};
+use super::commands::{job_of, runs_of};
 use super::streams::{self, report};
 use super::{Failure, client};
 use crate::cli::client::Server;
@@ -241,7 +241,7 @@ fn latest_run(job: &str, after: u64, waits: bool, client: &Client) -> Result<u64
             ));
         }
         if idle % POLLS_BEFORE_REASON == 0 {
-            let status = jobs_of(Some(job), client)?.into_iter().next();
+            let status = job_of(job, client)?;
             let reason = status.map_or_else(String::new, |status| why_no_run(&status));
             if reason != reported {
                 report(&reason);

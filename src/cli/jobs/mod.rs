@@ -8,6 +8,7 @@ mod error;
 mod follow;
 mod import;
 mod next;
+mod pages;
 mod pipelines;
 mod release;
 mod streams;
