@@ -31,7 +31,7 @@ use super::scheduler::{Counts, QueueMetrics, TaskMetrics};
 use super::scheduler_thread::Input;
 use super::service::ServiceOptions;
 use super::state::{State, WorkerId};
-use super::worker::{OutputSpace, OwnListeners, read_output};
+use super::worker::{OutputSpace, OwnListeners};
 
 /// How long a request waits for a scheduler. An election takes about a second.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -453,7 +453,7 @@ impl JobState {
         }
         let member = self.member.get().filter(|member| worker.0 != member.node && worker.0 != 0);
         let Some(member) = member else {
-            let read = read_output(&self.output_dir(), wanted);
+            let read = self.output_space.read(wanted);
             return read.map_err(JobError::missing);
         };
         let away = |reason: &str| {

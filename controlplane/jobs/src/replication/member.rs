@@ -24,7 +24,6 @@ use crate::protocol::{
     RELAY_COLLECT, RELAY_SUBMIT,
 };
 use crate::state::WorkerId;
-use crate::worker::read_output;
 
 const LOG_TARGET: &str = "controlplane::jobs::member";
 
@@ -182,7 +181,7 @@ impl JobState {
             MAKE_ROOM => written(&self.disk.release_spare()),
             ASK => written(&self.answer_other(read(body)?).await?),
             OUTPUT => {
-                let read = read_output(&self.output_dir(), read(body)?);
+                let read = self.output_space.read(read(body)?);
                 read.map_err(|error| error.to_string())
             }
             HAND_OVER => member.group.transfer(node).await.map(|()| Vec::new()),

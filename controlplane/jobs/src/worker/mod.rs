@@ -16,6 +16,7 @@ mod lease;
 mod mask;
 mod oom_score;
 mod output;
+mod output_segments;
 mod output_space;
 mod own_listeners;
 mod process_handle;
@@ -31,7 +32,7 @@ mod volumes;
 mod workspaces;
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -45,7 +46,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};
 
-pub(super) use self::output::{PART as OUTPUT_PART, left_out, note_place, read as read_output};
+pub(super) use self::output::{PART as OUTPUT_PART, left_out, note_place};
 pub(super) use self::output_space::OutputSpace;
 pub(super) use self::reaper::Reaper;
 pub(super) use self::session::Transport;
@@ -165,8 +166,6 @@ pub(super) struct Worker<T> {
     pub(super) changed: Notify,
     finished: mpsc::UnboundedSender<AttemptResult>,
     read_chunks: mpsc::UnboundedSender<OutputChunk>,
-    /// The run ID and attempt number of each output file that this worker stores.
-    stored: RefCell<BTreeSet<(RunId, u32)>>,
     /// The worker's next long poll for scheduler instructions: the ID of its instruction stream,
     /// and the number of instructions received on it so far.
     position: Cell<Poll>,
@@ -194,7 +193,6 @@ impl<T: Transport> Worker<T> {
         let (read_chunks, chunks) = mpsc::unbounded_channel();
         let worker = Self {
             transport,
-            stored: RefCell::new(stored_outputs(&context.directory)),
             context,
             session: net::runtime::random().max(1),
             attempts: RefCell::default(),
@@ -282,8 +280,8 @@ impl<T: Transport> Worker<T> {
             Order::Discard(run) => self.discard(run, u32::MAX),
             Order::RemoveWorkspace(run) => self.context.workspaces.remove(run, &self.context.disk),
             Order::ReadOutput(id, request) => {
-                let directory = self.context.directory.clone();
-                let bytes = self.context.disk.submit(move || read_output(&directory, request));
+                let space = self.context.space.clone();
+                let bytes = self.context.disk.submit(move || space.read(request));
                 let (disk, sender) = (self.context.disk.clone(), self.read_chunks.clone());
                 tokio::spawn(async move {
                     let bytes = tokio::select! {
@@ -311,7 +309,6 @@ impl<T: Transport> Worker<T> {
         if assignment.step.is_check {
             self.discard(assignment.run, assignment.attempt.saturating_sub(KEPT_CHECKS + 1));
         }
-        self.stored.borrow_mut().insert((assignment.run, assignment.attempt));
         let (stop, stopped) = oneshot::channel();
         let (context, may_decline) = (self.context.clone(), self.transport.is_clustered());
         let task = tokio::spawn(attempt::run(assignment, context, may_decline, stopped));
@@ -330,13 +327,9 @@ impl<T: Transport> Worker<T> {
 
     /// Deletes the output that this worker has of a run's attempts, up to `last_attempt`.
     fn discard(&self, run: RunId, last_attempt: u32) {
-        let mut stored = self.stored.borrow_mut();
-        let files: Vec<_> = stored.range((run, 0)..=(run, last_attempt)).copied().collect();
-        for file in files {
-            stored.remove(&file);
-            let path = output_path(&self.context.directory, run, file.1);
+        if self.context.dry_run.is_none() {
             let space = self.context.space.clone();
-            self.context.disk.submit(move || space.delete(&path));
+            self.context.disk.submit(move || space.discard(run, last_attempt));
         }
     }
 
@@ -375,10 +368,4 @@ impl<T: Transport> Worker<T> {
             );
         }
     }
-}
-
-/// The output files that earlier processes have left in a directory.
-fn stored_outputs(directory: &Path) -> BTreeSet<(RunId, u32)> {
-    let files = std::fs::read_dir(directory).into_iter().flatten().flatten();
-    files.filter_map(|file| parse_output_name(&file.file_name())).collect()
 }

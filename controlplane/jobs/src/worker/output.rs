@@ -2,16 +2,16 @@
 
 use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
-use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::io::{self, Seek, SeekFrom, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use super::disk::Disk;
 use super::mask::Masker;
-use super::output_path;
+use super::output_segments::MAX_OUTPUT_BYTES;
 use super::output_space::OutputSpace;
-use crate::protocol::{MAX_TAIL_BYTES, OutputRequest};
+use crate::protocol::MAX_TAIL_BYTES;
 
 /// Maximum bytes of output per response.
 pub(crate) const PART: u64 = 256 << 10;
@@ -48,6 +48,8 @@ pub(super) struct OutputFile {
     path: PathBuf,
     space: Arc<OutputSpace>,
     written: u64,
+    /// A copy of the file, while that is small enough for a segment.
+    content: Option<Vec<u8>>,
     /// Whether a write has found no room. The output is then truncated as at its size limit.
     is_full: bool,
     excess: Excess,
@@ -65,7 +67,16 @@ impl OutputFile {
         let file = options.write(true).create(true).truncate(true).mode(0o600).open(path)?;
         let file = host_info::descriptors::outside_reserve(file)?;
         let path = path.to_owned();
-        Ok(Self { file, path, space, written: 0, is_full: false, excess: Excess::default() })
+        let content = Some(Vec::new());
+        Ok(Self {
+            file,
+            path,
+            space,
+            written: 0,
+            content,
+            is_full: false,
+            excess: Excess::default(),
+        })
     }
 
     fn append(&mut self, bytes: &[u8]) {
@@ -100,7 +111,7 @@ impl OutputFile {
         }
 
         self.store(&end);
-        self.space.finish(&self.path, self.written + end.len() as u64);
+        self.space.finish(&self.path, self.written + end.len() as u64, self.content.as_deref());
     }
 
     /// Writes to the file, and returns whether that succeeded.
@@ -108,8 +119,14 @@ impl OutputFile {
         let written = self.file.write_all(bytes);
         if let Err(error) = &written {
             tracing::warn!("some output of a job is lost: {error}");
+            return false;
         }
-        written.is_ok()
+
+        self.content.take_if(|content| content.len() + bytes.len() > MAX_OUTPUT_BYTES);
+        if let Some(content) = &mut self.content {
+            content.extend_from_slice(bytes);
+        }
+        true
     }
 }
 
@@ -196,23 +213,6 @@ pub(crate) fn left_out(last: &[u8]) -> Option<u64> {
     let (before, number) = before.split_at(before.len() - digits);
     let number = std::str::from_utf8(number).ok()?.parse().ok();
     number.filter(|_| before.ends_with(NOTE[0].as_bytes()))
-}
-
-/// Reads a chunk of an attempt's output. Empty if there is no file or no more data.
-///
-/// # Errors
-/// On an I/O error.
-pub(crate) fn read(dir: &Path, wanted: OutputRequest) -> io::Result<Vec<u8>> {
-    let path = output_path(dir, wanted.run, wanted.attempt);
-    let mut file = match File::open(path) {
-        Ok(file) => file,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(error),
-    };
-    file.seek(SeekFrom::Start(wanted.from))?;
-    let mut bytes = Vec::new();
-    file.take(PART).read_to_end(&mut bytes)?;
-    Ok(bytes)
 }
 
 #[cfg(test)]

@@ -3,18 +3,23 @@
 //! At the disk's reserve, the oldest output is deleted until only a sixteenth of the volume is left
 //! of it. After that, new output is truncated. All methods block.
 
-use std::collections::{BTreeMap, HashMap};
-use std::fs;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::fs::{self, File};
+use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use documents::schedule::JobName;
 use host_info::disk_reserve::{DiskReserve, HEADROOM_BYTES, Volume};
 
-use super::parse_output_name;
+use super::output::PART;
+use super::output_segments::{Segments, parse_segment_name};
+use super::{output_path, parse_output_name};
 use crate::job_state::lock;
+use crate::protocol::OutputRequest;
+use crate::state::RunId;
 
 /// Output is not deleted while it has at most this fraction of the volume's bytes and inodes.
 const KEPT_DIVISOR: u64 = 16;
@@ -28,7 +33,7 @@ pub(crate) struct OutputSpace {
     directory: PathBuf,
     reserve: DiskReserve,
     /// `None` until the directory has been read.
-    files: Mutex<Option<FinishedFiles>>,
+    files: Mutex<Option<StoredOutput>>,
     last_warning: Mutex<Option<Instant>>,
     /// The size of `files`, for readers that must not wait for the disk.
     bytes: AtomicU64,
@@ -37,53 +42,114 @@ pub(crate) struct OutputSpace {
     main_writer: Mutex<Option<(JobName, u64)>>,
 }
 
+/// All output of a worker. An attempt has its own file while it runs, and afterwards if that is large.
+#[derive(Debug)]
+struct StoredOutput {
+    /// The run and the attempt of each file.
+    own_files: BTreeSet<(RunId, u32)>,
+    finished: FinishedFiles,
+    segments: Segments,
+}
+
 /// The output files of the attempts that have ended.
 #[derive(Debug, Default)]
 struct FinishedFiles {
-    /// Each file and its size, by a number that grows with the time of its end.
-    by_age: BTreeMap<u64, (Arc<Path>, u64)>,
+    /// Each file, by a number that grows with the time of its end.
+    by_age: BTreeMap<u64, FinishedFile>,
     numbers: HashMap<Arc<Path>, u64>,
     bytes: u64,
 }
 
+#[derive(Debug)]
+struct FinishedFile {
+    path: Arc<Path>,
+    bytes: u64,
+    ended: SystemTime,
+}
+
 impl FinishedFiles {
-    /// Lists what earlier processes have left.
-    fn read(directory: &Path) -> Self {
-        let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-        let outputs = entries.filter(|entry| parse_output_name(&entry.file_name()).is_some());
-        let mut found: Vec<_> = outputs.filter_map(|it| Some((it.metadata().ok()?, it))).collect();
-        found.sort_by_key(|(metadata, _)| metadata.modified().ok());
-
-        let mut files = Self::default();
-        for (metadata, entry) in found {
-            files.insert(&entry.path(), metadata.len());
-        }
-        files
-    }
-
-    fn insert(&mut self, path: &Path, length: u64) {
+    fn insert(&mut self, path: &Path, length: u64, ended: SystemTime) {
         self.remove(path);
 
         let number = self.by_age.last_key_value().map_or(0, |(newest, _)| newest + 1);
         let bytes = length.next_multiple_of(BLOCK_BYTES);
         let path = Arc::<Path>::from(path);
         self.numbers.insert(path.clone(), number);
-        self.by_age.insert(number, (path, bytes));
+        self.by_age.insert(number, FinishedFile { path, bytes, ended });
         self.bytes += bytes;
     }
 
     fn remove(&mut self, path: &Path) {
         let removed = self.numbers.remove(path).and_then(|number| self.by_age.remove(&number));
-        self.bytes -= removed.map_or(0, |(_, bytes)| bytes);
+        self.bytes -= removed.map_or(0, |file| file.bytes);
+    }
+}
+
+/// The run and the attempt of an output file.
+fn attempt_of(path: &Path) -> Option<(RunId, u32)> {
+    parse_output_name(path.file_name()?)
+}
+
+impl StoredOutput {
+    /// Lists what earlier processes have left.
+    fn read(directory: &Path) -> Self {
+        let mut own_files = BTreeSet::new();
+        let mut found = Vec::new();
+        let mut segments = Vec::new();
+
+        for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+            let name = entry.file_name();
+            segments.extend(parse_segment_name(&name));
+
+            let Some(attempt) = parse_output_name(&name) else { continue };
+            own_files.insert(attempt);
+            if let Ok(metadata) = entry.metadata() {
+                let ended = metadata.modified().unwrap_or(SystemTime::UNIX_EPOCH);
+                found.push((ended, metadata.len(), entry.path()));
+            }
+        }
+
+        let mut finished = FinishedFiles::default();
+        found.sort_unstable();
+        for (ended, length, path) in found {
+            finished.insert(&path, length, ended);
+        }
+        Self { own_files, finished, segments: Segments::load(directory, segments) }
     }
 
-    /// The oldest file, if output has more than its share of what `volume` lacks.
-    fn next_to_delete(&self, volume: &Volume) -> Option<Arc<Path>> {
-        let is_over_share = self.bytes > volume.size / KEPT_DIVISOR
-            || volume.lacks_inodes() && self.by_age.len() as u64 > volume.inodes / KEPT_DIVISOR;
-        let (_, (oldest, _)) = self.by_age.first_key_value()?;
+    /// The size of the output of the attempts that have ended.
+    fn bytes(&self) -> u64 {
+        self.finished.bytes + self.segments.bytes()
+    }
 
-        is_over_share.then(|| oldest.clone())
+    fn delete_file(&mut self, path: &Path) {
+        self.finished.remove(path);
+        if let Some(attempt) = attempt_of(path) {
+            self.own_files.remove(&attempt);
+        }
+        let _ = fs::remove_file(path); // it may not have been created
+    }
+
+    /// Deletes the oldest file or segment, if output has more than its share of what `volume` lacks.
+    /// Returns the number of its outputs.
+    fn delete_oldest(&mut self, volume: &Volume) -> Option<u64> {
+        let files = (self.finished.by_age.len() + self.segments.files()) as u64;
+        let is_over_share = self.bytes() > volume.size / KEPT_DIVISOR
+            || volume.lacks_inodes() && files > volume.inodes / KEPT_DIVISOR;
+        if !is_over_share {
+            return None;
+        }
+
+        let segment = self.segments.oldest();
+        let file = self.finished.by_age.values().next();
+        match file.filter(|file| segment.is_none_or(|segment| file.ended < segment)) {
+            Some(file) => {
+                let path = file.path.clone();
+                self.delete_file(&path);
+                Some(1)
+            }
+            None => segment.map(|_| self.segments.delete_oldest()),
+        }
     }
 }
 
@@ -94,17 +160,18 @@ impl OutputSpace {
         Arc::new(Self { directory, reserve, ..Self::default() })
     }
 
-    fn with_files<T>(&self, change: impl FnOnce(&mut FinishedFiles) -> T) -> T {
+    fn with_files<T>(&self, change: impl FnOnce(&mut StoredOutput) -> T) -> T {
         let mut files = lock(&self.files);
-        let files = files.get_or_insert_with(|| FinishedFiles::read(&self.directory));
+        let files = files.get_or_insert_with(|| StoredOutput::read(&self.directory));
 
         let result = change(files);
-        self.bytes.store(files.bytes, Ordering::Relaxed);
+        self.bytes.store(files.bytes(), Ordering::Relaxed);
         result
     }
 
-    /// Reads the sizes of the files that earlier processes have left.
+    /// Reads what earlier processes have left. In an upgrade, that may have grown since a first read.
     pub(super) fn measure(&self) {
+        *lock(&self.files) = None;
         self.with_files(|_| ());
     }
 
@@ -141,18 +208,77 @@ impl OutputSpace {
 
     /// Notes that an attempt is about to write this file, which must not be deleted meanwhile.
     pub(super) fn begin(&self, path: &Path) {
-        self.with_files(|files| files.remove(path));
+        self.with_files(|files| {
+            files.finished.remove(path);
+            if let Some((run, attempt)) = attempt_of(path) {
+                files.own_files.insert((run, attempt));
+                files.segments.discard(run, attempt..=attempt);
+            }
+        });
         self.make_room(0);
     }
 
-    /// Notes that an attempt has ended, so that its file may be deleted.
-    pub(super) fn finish(&self, path: &Path, length: u64) {
-        self.with_files(|files| files.insert(path, length));
+    /// Notes that an attempt has ended, so that its file may be deleted. With its `content`, the file
+    /// moves into a segment.
+    pub(super) fn finish(&self, path: &Path, length: u64, content: Option<&[u8]>) {
+        let Some((run, attempt)) = attempt_of(path) else { return };
+
+        self.with_files(|files| {
+            // Its run was discarded meanwhile.
+            if !files.own_files.contains(&(run, attempt)) {
+                return;
+            }
+
+            let is_moved = content.is_some_and(|content| {
+                content.is_empty() || files.segments.append(run, attempt, content).is_ok()
+            });
+            if is_moved {
+                files.delete_file(path);
+            } else {
+                files.finished.insert(path, length, SystemTime::now());
+            }
+        });
     }
 
-    pub(super) fn delete(&self, path: &Path) {
-        self.with_files(|files| files.remove(path));
-        let _ = fs::remove_file(path); // it may have made room already
+    /// Deletes the output of a run's attempts, up to `last_attempt`.
+    pub(super) fn discard(&self, run: RunId, last_attempt: u32) {
+        self.with_files(|files| {
+            let own = files.own_files.range((run, 0)..=(run, last_attempt));
+            for (run, attempt) in Vec::from_iter(own.copied()) {
+                files.delete_file(&output_path(&self.directory, run, attempt));
+            }
+            files.segments.discard(run, 0..=last_attempt);
+        });
+    }
+
+    /// The runs that have output, in order.
+    pub(super) fn runs(&self) -> Vec<RunId> {
+        let mut runs: Vec<RunId> = self.with_files(|files| {
+            files.own_files.iter().map(|(run, _)| *run).chain(files.segments.runs()).collect()
+        });
+        runs.sort_unstable();
+        runs.dedup();
+        runs
+    }
+
+    /// Reads a chunk of an attempt's output. Empty if there is no output or no more data.
+    pub(crate) fn read(&self, wanted: OutputRequest) -> io::Result<Vec<u8>> {
+        let OutputRequest { run, attempt, from } = wanted;
+
+        // The file first, since it is deleted only once a segment has its content.
+        let mut file = match File::open(output_path(&self.directory, run, attempt)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let mut output = self.with_files(|files| files.segments.read(run, attempt))?;
+                output.drain(..from.min(output.len() as u64) as usize);
+                return Ok(output);
+            }
+            file => file?,
+        };
+
+        file.seek(SeekFrom::Start(from))?;
+        let mut bytes = Vec::new();
+        file.take(PART).read_to_end(&mut bytes)?;
+        Ok(bytes)
     }
 
     /// Deletes old output if necessary. Returns whether `bytes` more may be written.
@@ -171,12 +297,12 @@ impl OutputSpace {
             }
 
             self.warn(&volume);
-            let Some(oldest) = self.with_files(|files| files.next_to_delete(&volume)) else {
+            let before = self.bytes();
+            let Some(lost) = self.with_files(|files| files.delete_oldest(&volume)) else {
                 return false;
             };
-            freed += fs::metadata(&oldest).map_or(0, |metadata| metadata.len());
-            self.delete(&oldest);
-            self.count_loss();
+            freed += before.saturating_sub(self.bytes());
+            self.lost_outputs.fetch_add(lost, Ordering::Relaxed);
         }
         true
     }
@@ -216,7 +342,7 @@ mod tests {
             space.begin(&path);
             fs::write(&path, [0; FILE_BYTES as usize]).unwrap();
             if run > 1 {
-                space.finish(&path, FILE_BYTES);
+                space.finish(&path, FILE_BYTES, None);
             }
         }
         space
@@ -245,6 +371,33 @@ mod tests {
 
         assert!(!space.make_room_on(|| volume(0), 100 * FILE_BYTES));
         assert_eq!(runs(&space), [1, 2, 3]);
+        fs::remove_dir_all(&space.directory).unwrap();
+    }
+
+    #[test]
+    fn appended_output_counts_and_the_oldest_goes_first() {
+        let space = space("output-appended");
+        let content = [1; 60_000];
+        for run in 11..=30 {
+            let path = space.directory.join(format!("{run}.1"));
+            space.begin(&path);
+            space.finish(&path, content.len() as u64, Some(&content));
+        }
+        assert!(space.bytes() > 20 * 60_000);
+
+        let volume = || {
+            let available = 1_000_000_u64.saturating_sub(space.bytes());
+            Some(Volume { size: 1_000_000, available, reserve: 0, inodes: 0, free_inodes: 0 })
+        };
+        assert!(space.make_room_on(volume, 200_000));
+
+        // Run 1 has not ended, and five outputs fill a segment.
+        let kept: Vec<u64> = space.runs().iter().map(|run| run.0).collect();
+        assert_eq!(kept, Vec::from_iter([1].into_iter().chain(16..=30)));
+        assert_eq!(space.lost_outputs(), 7 + 5);
+
+        let end = space.read(OutputRequest { run: RunId(30), attempt: 1, from: 59_998 });
+        assert_eq!(end.unwrap(), [1, 1]);
         fs::remove_dir_all(&space.directory).unwrap();
     }
 

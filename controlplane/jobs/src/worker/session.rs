@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Worker;
+use super::{Context, Worker};
 use crate::protocol::{AttemptResult, Channel, Heartbeat, Order, Poll, ProtocolError};
 use crate::scheduler::Offer;
 use crate::state::RunId;
@@ -114,15 +114,15 @@ impl<T: Transport> Worker<T> {
         }
     }
 
-    /// Lists the workspaces, so that the scheduler removes unused ones. If their disk hangs, that is
-    /// left to the next session.
-    async fn list_workspaces(&self) -> Vec<RunId> {
+    /// Lists the runs that have workspaces or output, so that the scheduler removes unused ones. If the
+    /// disk hangs, that is left to the next session.
+    async fn list_runs(&self, list: fn(&Context) -> Vec<RunId>) -> Vec<RunId> {
         const TIMEOUT: Duration = Duration::from_secs(2);
-        if self.context.disk.is_stalled() {
+        if self.context.disk.is_stalled() || self.context.dry_run.is_some() {
             return Vec::new();
         }
         let context = self.context.clone();
-        let list = tokio::task::spawn_blocking(move || context.workspaces.list());
+        let list = tokio::task::spawn_blocking(move || list(&context));
         timeout(TIMEOUT, list).await.ok().and_then(Result::ok).unwrap_or_default()
     }
 
@@ -132,7 +132,15 @@ impl<T: Transport> Worker<T> {
         channel: Option<Channel>,
         is_exiting: bool,
     ) -> Result<Channel, ProtocolError> {
-        let workspaces = if channel.is_none() { self.list_workspaces().await } else { Vec::new() };
+        let mut workspaces = Vec::new();
+        let mut stored_runs = Vec::new();
+        if channel.is_none() {
+            (workspaces, stored_runs) = tokio::join!(
+                self.list_runs(|context| context.workspaces.list()),
+                self.list_runs(|context| context.space.runs()),
+            );
+        }
+
         let results = next_batch(&self.results.borrow());
         let count = results.len();
         let chunks = self.chunks.borrow().len().min(MAX_CHUNKS_PER_HEARTBEAT);
@@ -148,13 +156,12 @@ impl<T: Transport> Worker<T> {
             output: self.chunks.borrow_mut().drain(..chunks).collect(),
             timeout: Some(self.transport.timeout()),
             workspaces,
+            stored_runs,
             ..Heartbeat::default()
         };
         if channel.is_none() {
             heartbeat.attempts.extend(self.attempts.borrow().keys());
             heartbeat.attempts.extend(self.results.borrow().iter().map(|result| result.token));
-            heartbeat.stored_runs.extend(self.stored.borrow().iter().map(|(run, _)| *run));
-            heartbeat.stored_runs.dedup();
         }
         let sent = Instant::now();
         let channel = self.transport.heartbeat(heartbeat).await?;
