@@ -7,16 +7,17 @@
 //! Numbers are little-endian, and the checksum is the CRC32C of the payload. A torn record at the
 //! end was never acknowledged, and is truncated. Corruption before the end is an error.
 
+mod compaction;
 mod stopped;
 
 use std::fmt;
 use std::fs::{DirBuilder, File, OpenOptions};
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
 
-use atomic_file::{AtomicFile, PRIVATE};
-
+use self::compaction::{Compaction, Snapshot};
 use super::attachments;
 use super::log::{Log, LogError};
 use crate::state::{Change, State};
@@ -28,11 +29,11 @@ const MAGIC: &str = "corelane jobs 1 ";
 const MAX_HEADER_BYTES: u64 = 64;
 /// Size of a record's header: length and checksum.
 const HEAD: usize = 8;
-/// Number of changes per record in a compacted log.
-const PART: usize = 1_000;
 /// The job log is compacted once its size exceeds twice its last compacted size plus this many
 /// bytes.
 const GROWTH: u64 = 16 << 20;
+/// Size of a log from which it is compacted on another thread.
+const MIN_BACKGROUND_BYTES: u64 = 2 * GROWTH;
 
 /// Why the job log cannot be opened.
 #[derive(Debug)]
@@ -68,6 +69,7 @@ pub struct LogFile {
     base: u64,
     identity: String,
     is_broken: bool,
+    compaction: Option<Compaction>,
 }
 
 impl LogFile {
@@ -106,9 +108,19 @@ impl LogFile {
             file.set_len(at as u64).map_err(io)?;
             file.sync_all().map_err(io)?;
         }
-        let (length, directory) = (at as u64, directory.to_owned());
-        let log = Self { directory, file, length, base: length, identity, is_broken: false };
-        Ok((log, state))
+        Ok((Self::new(directory, &identity, file, at as u64), state))
+    }
+
+    fn new(directory: &Path, identity: &str, file: File, length: u64) -> Self {
+        Self {
+            directory: directory.to_owned(),
+            file,
+            length,
+            base: length,
+            identity: identity.to_owned(),
+            is_broken: false,
+            compaction: None,
+        }
     }
 
     /// Reads the state in the log of `directory`, which may be open, and changes nothing.
@@ -125,7 +137,8 @@ impl LogFile {
     ///
     /// # Errors
     /// On an I/O error.
-    pub fn forget(self) -> io::Result<()> {
+    pub fn forget(mut self) -> io::Result<()> {
+        self.compaction = None;
         Self::write(&self.directory, &self.identity, &State::default()).map(drop)
     }
 
@@ -137,33 +150,24 @@ impl LogFile {
 
     /// Atomically replaces the log file with a snapshot of `state`.
     fn write(directory: &Path, identity: &str, state: &State) -> io::Result<Self> {
-        let new = AtomicFile::create(&directory.join(NAME), PRIVATE)?;
-        let mut to = io::BufWriter::new(new.file());
-        let mut length = MAGIC.len() + identity.len() + 1;
-        writeln!(to, "{MAGIC}{identity}")?;
-        let mut changes = state.snapshot();
-        loop {
-            let mut part = Vec::new();
-            // Rows of tasks are large enough for a record of their own.
-            while part.len() < PART
-                && !matches!(part.last(), Some(Change::Task(_)))
-                && let Some(change) = changes.next()
-            {
-                part.push(change);
-            }
-            if part.is_empty() {
-                break;
-            }
-            let record = encode(&part)?;
-            to.write_all(&record)?;
-            length += record.len();
-        }
-        to.flush()?;
-        drop(to);
-        let file = new.commit()?;
-        let (length, directory) = (length as u64, directory.to_owned());
-        let identity = identity.to_owned();
-        Ok(Self { directory, file, length, base: length, identity, is_broken: false })
+        let snapshot = Snapshot::write(directory, identity, state, &AtomicBool::new(false))?;
+        Ok(Self::new(directory, identity, snapshot.file.commit()?, snapshot.length))
+    }
+
+    /// Replaces the log file with the snapshot of `compaction` and the records since its start.
+    fn finish_compaction(&mut self, compaction: Compaction) -> io::Result<()> {
+        let start = compaction.log_length;
+        let snapshot = compaction.finish()?;
+
+        // The log's own handle may be open only for writing.
+        let mut log = File::open(self.directory.join(NAME))?;
+        log.seek(SeekFrom::Start(start))?;
+        let copied = io::copy(&mut log.take(self.length - start), &mut snapshot.file.file())?;
+
+        self.file = snapshot.file.commit()?;
+        self.length = snapshot.length + copied;
+        self.base = snapshot.length;
+        Ok(())
     }
 }
 
@@ -189,13 +193,26 @@ impl Log for LogFile {
     }
 
     fn shorten(&mut self, state: &State) -> Result<(), LogError> {
-        if self.length < 2 * self.base + GROWTH { Ok(()) } else { self.compact(state) }
+        if let Some(compaction) = self.compaction.take_if(|it| it.is_finished()) {
+            return self.finish_compaction(compaction).map_err(LogError::Later);
+        }
+        if self.length < 2 * self.base + GROWTH || self.compaction.is_some() || self.is_broken {
+            return Ok(());
+        }
+        if self.length < MIN_BACKGROUND_BYTES {
+            return self.compact(state);
+        }
+
+        let started = Compaction::start(&self.directory, &self.identity, state, self.length);
+        self.compaction = Some(started.map_err(LogError::Later)?);
+        Ok(())
     }
 
     fn compact(&mut self, state: &State) -> Result<(), LogError> {
         if self.is_broken {
             return Ok(());
         }
+        self.compaction = None;
         *self = Self::write(&self.directory, &self.identity, state).map_err(LogError::Later)?;
         Ok(())
     }
@@ -354,6 +371,24 @@ mod tests {
                 "byte {wrong} is acknowledged"
             );
         }
+        std::fs::remove_dir_all(dir).unwrap();
+    }
+
+    #[test]
+    fn a_compaction_in_the_background_keeps_the_later_records() {
+        let dir = dir("log-background");
+        let (mut log, _) = LogFile::open(&dir, 1).unwrap();
+        let (batches, states) = (batches(), states());
+        log.propose(&batches[0]).unwrap();
+
+        let compaction = Compaction::start(&dir, log.identity(), &states[1], log.length).unwrap();
+        log.propose(&batches[1]).unwrap();
+        log.finish_compaction(compaction).unwrap();
+        log.propose(&batches[2]).unwrap();
+
+        drop(Compaction::start(&dir, log.identity(), &states[0], log.length).unwrap());
+        assert_eq!(LogFile::open(&dir, 2).unwrap().1, states[3]);
+        assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 1);
         std::fs::remove_dir_all(dir).unwrap();
     }
 

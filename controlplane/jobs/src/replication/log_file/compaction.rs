@@ -1,0 +1,116 @@
+//! Writes the snapshot that replaces a job log. With millions of runs that takes many seconds, so it
+//! can happen on another thread while the log grows.
+
+use std::io::{self, BufWriter, Write};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
+
+use atomic_file::{AtomicFile, PRIVATE};
+
+use super::{MAGIC, NAME, encode};
+use crate::state::{Change, State};
+
+/// Number of changes per record in a compacted log.
+const PART: usize = 1_000;
+/// A snapshot is synced after this many bytes. One sync of all would stall the commits of the log.
+const SYNC_BYTES: usize = 4 << 20;
+
+/// A compacted log that has not replaced the old one yet.
+pub(super) struct Snapshot {
+    pub(super) file: AtomicFile,
+    pub(super) length: u64,
+}
+
+impl Snapshot {
+    /// Writes `state`, unless `is_cancelled` is set meanwhile.
+    pub(super) fn write(
+        directory: &Path,
+        identity: &str,
+        state: &State,
+        is_cancelled: &AtomicBool,
+    ) -> io::Result<Self> {
+        let file = AtomicFile::create(&directory.join(NAME), PRIVATE)?;
+        let mut to = BufWriter::new(file.file());
+        writeln!(to, "{MAGIC}{identity}")?;
+
+        let mut length = MAGIC.len() + identity.len() + 1;
+        let mut synced = 0;
+        let mut changes = state.snapshot();
+        loop {
+            let mut part = Vec::new();
+            // Rows of tasks are large enough for a record of their own.
+            while part.len() < PART
+                && !matches!(part.last(), Some(Change::Task(_)))
+                && let Some(change) = changes.next()
+            {
+                part.push(change);
+            }
+            if part.is_empty() {
+                break;
+            }
+            if is_cancelled.load(Ordering::Relaxed) {
+                return Err(io::ErrorKind::Interrupted.into());
+            }
+
+            let record = encode(&part)?;
+            to.write_all(&record)?;
+            length += record.len();
+            if length - synced >= SYNC_BYTES {
+                file.file().sync_data()?;
+                synced = length;
+            }
+        }
+
+        to.flush()?;
+        drop(to);
+        Ok(Self { file, length: length as u64 })
+    }
+}
+
+/// A snapshot that another thread is writing. Dropping this cancels it.
+#[derive(Debug)]
+pub(super) struct Compaction {
+    /// The length of the log with the snapshot's state. Later records must be copied.
+    pub(super) log_length: u64,
+    thread: Option<JoinHandle<io::Result<Snapshot>>>,
+    is_cancelled: Arc<AtomicBool>,
+}
+
+impl Compaction {
+    pub(super) fn start(
+        directory: &Path,
+        identity: &str,
+        state: &State,
+        log_length: u64,
+    ) -> io::Result<Self> {
+        let directory = directory.to_owned();
+        let identity = identity.to_owned();
+        let state = state.clone_for_snapshot();
+        let is_cancelled = Arc::<AtomicBool>::default();
+
+        let cancelled = is_cancelled.clone();
+        let write = move || Snapshot::write(&directory, &identity, &state, &cancelled);
+        let thread = std::thread::Builder::new().name("jobs-compact".into()).spawn(write)?;
+        Ok(Self { log_length, thread: Some(thread), is_cancelled })
+    }
+
+    pub(super) fn is_finished(&self) -> bool {
+        self.thread.as_ref().is_none_or(JoinHandle::is_finished)
+    }
+
+    /// Waits for the snapshot.
+    pub(super) fn finish(mut self) -> io::Result<Snapshot> {
+        let written = self.thread.take().and_then(|thread| thread.join().ok());
+        written.unwrap_or_else(|| Err(io::Error::other("the compaction has panicked")))
+    }
+}
+
+/// The next compaction uses the same temporary file, so this one must have ended.
+impl Drop for Compaction {
+    fn drop(&mut self) {
+        self.is_cancelled.store(true, Ordering::Relaxed);
+        drop(self.thread.take().map(JoinHandle::join));
+    }
+}
