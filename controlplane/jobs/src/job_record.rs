@@ -63,23 +63,36 @@ pub struct DroppedRun {
 pub struct JobRuns {
     /// Active runs, oldest first.
     pub active: BTreeSet<RunId>,
-    /// Ended runs, oldest first.
-    pub ended: BTreeSet<RunId>,
+    /// Ended runs, oldest first. Most jobs have three, for which a tree takes four times the memory.
+    pub ended: Vec<RunId>,
 }
 
 impl JobRuns {
     /// An empty set of runs, for a job that has none.
-    pub(super) const NONE: &'static Self =
-        &Self { active: BTreeSet::new(), ended: BTreeSet::new() };
+    pub(super) const NONE: &'static Self = &Self { active: BTreeSet::new(), ended: Vec::new() };
 
     /// The active runs, then the ended ones.
     pub(super) fn all(&self) -> impl Iterator<Item = RunId> {
         self.active.iter().chain(&self.ended).copied()
     }
 
-    /// The ended runs if `is_over`, otherwise the active ones.
-    pub(super) fn list(&mut self, is_over: bool) -> &mut BTreeSet<RunId> {
-        if is_over { &mut self.ended } else { &mut self.active }
+    /// Adds a run to the ended ones if `is_over`, otherwise to the active ones.
+    pub(super) fn insert(&mut self, id: RunId, is_over: bool) {
+        if !is_over {
+            self.active.insert(id);
+        } else if let Err(index) = self.ended.binary_search(&id) {
+            self.ended.insert(index, id);
+        }
+    }
+
+    pub(super) fn remove(&mut self, id: RunId) {
+        // An emptied tree keeps its node.
+        if self.active.remove(&id) && self.active.is_empty() {
+            self.active = BTreeSet::new();
+        }
+        if let Ok(index) = self.ended.binary_search(&id) {
+            self.ended.remove(index);
+        }
     }
 }
 

@@ -58,6 +58,8 @@ pub struct JobMetrics {
     pub counts: Counts,
     /// The backlog of tasks.
     pub tasks: TaskMetrics,
+    /// The approximate memory of all runs.
+    pub history_bytes: usize,
 }
 
 /// The job definitions of one configuration revision.

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::JobService;
 use super::job_state::{RETRY_DELAY, lock};
 use super::scheduler::{QueueMetrics, Scheduler};
-use super::state::{Ending, Phase, Run, RunId};
+use super::state::{Ending, Phase, RunId};
 
 /// Maximum number of jobs that have their own time series.
 const MAX_JOBS: usize = 1_000;
@@ -158,13 +158,13 @@ impl JobResults {
                     batch: run.batch(id),
                     ending,
                     detail: &run.detail,
-                    stays_open: run.task.is_some() || state.belongs_to_backfill(id, run),
+                    stays_open: run.task.is_some() || state.belongs_to_backfill(id, &run),
                 };
                 self.record(&run.job, &end, at.min(scheduler.clock()));
             }
         }
         let has_failed =
-            |id: RunId| state.run(id).and_then(Run::ending).is_some_and(Ending::is_failure);
+            |id: RunId| state.run(id).and_then(|run| run.ending()).is_some_and(Ending::is_failure);
         let failed =
             state.notifications().failed_jobs().filter(|job| state.tasks().of(job).is_none());
         for job in failed.filter(|job| !state.runs_of(job).all().any(has_failed)).take(MAX_JOBS) {

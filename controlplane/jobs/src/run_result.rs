@@ -57,6 +57,10 @@ impl OutputBudget {
         }
     }
 
+    pub(super) fn bytes(&self) -> usize {
+        self.total
+    }
+
     /// The oldest evictable run, if the budget is exceeded. The caller drops that run's data.
     pub(super) fn evict(&mut self, is_evictable: impl Fn(RunId) -> bool) -> Option<RunId> {
         if self.total <= MAX_OUTPUT_BYTES {

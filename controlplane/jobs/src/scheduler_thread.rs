@@ -350,6 +350,7 @@ impl<L: Log + 'static> SchedulerThread<L> {
         let running = self.scheduler.running();
         let state = self.scheduler.state();
         let jobs = state.job_count() - state.absent_count();
+        let history_bytes = state.history_bytes();
         let workers = self.scheduler.reachable();
         if self.waiting.1.elapsed() >= WAITING_INTERVAL {
             self.waiting = (self.scheduler.waiting_for_workers(), Instant::now());
@@ -359,7 +360,15 @@ impl<L: Log + 'static> SchedulerThread<L> {
             *lock(&self.shared.health) = JobHealth { silent_workers, ..self.scheduler.health() };
         }
         let (waiting, counts) = (self.waiting.0, *self.scheduler.counts());
-        let metrics = JobMetrics { jobs, running, waiting, workers, counts, tasks: self.tasks };
+        let metrics = JobMetrics {
+            jobs,
+            running,
+            waiting,
+            workers,
+            counts,
+            tasks: self.tasks,
+            history_bytes,
+        };
         let (replies, ended_runs) =
             (std::mem::take(&mut self.replies), self.scheduler.ended_runs().to_vec());
         let count = changes.len();

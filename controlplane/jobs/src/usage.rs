@@ -19,6 +19,8 @@ pub struct JobUsage {
     pub task_memory: u64,
     /// The requests with new tasks that were refused for lack of memory.
     pub refused_tasks: JobRefusals,
+    /// The approximate memory of the active runs and of the history.
+    pub history_bytes: u64,
     /// The disk space of the logs.
     pub disk: DiskUsage,
     /// The disk space of the output of attempts that have ended.
@@ -76,6 +78,7 @@ impl JobService {
                 count: TASK_MEMORY.refusals(),
                 job: TASK_MEMORY.largest_job(),
             },
+            history_bytes: self.shared.history_bytes() as u64,
             disk: self.shared.disk.usage(),
             output_bytes: output.bytes(),
             lost_outputs: JobRefusals { count: output.lost_outputs(), job: output.main_writer() },
@@ -86,6 +89,13 @@ impl JobService {
 }
 
 impl JobState {
+    fn history_bytes(&self) -> usize {
+        match self.member.get() {
+            Some(member) => member.machine.lock_state().history_bytes(),
+            None => self.metrics().history_bytes,
+        }
+    }
+
     pub(crate) fn task_usage(&self) -> Usage {
         // Each member keeps all tasks, but only the scheduler has metrics.
         match self.member.get() {

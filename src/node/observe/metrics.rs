@@ -269,7 +269,7 @@ fn show_tasks(page: &mut Page, TaskMetrics { counts, bytes, oldest_age, id_windo
 
 /// Writes the job metrics. They are 0 except on the node that runs the scheduler.
 fn show_jobs(page: &mut Page, metrics: &JobMetrics) {
-    let JobMetrics { jobs, running, waiting, workers, counts, tasks } = metrics;
+    let JobMetrics { jobs, running, waiting, workers, counts, tasks, .. } = metrics;
     show_tasks(page, tasks);
     let gauges = [
         ("jobs", "Scheduled jobs.", *jobs),

@@ -48,7 +48,7 @@ impl Queues {
         self.by_job.retain(|job, _| state.job(job).is_some());
 
         // A new scheduler continues the pace of the last one.
-        for (_, run) in state.runs().filter(|(_, run)| run.task.is_some()) {
+        for (_, run) in state.unpacked_runs().filter(|(_, run)| run.task.is_some()) {
             if let Some(tries) = run.tries {
                 self.queue(&run.job).pacer.observe_start(tries.latest);
             }

@@ -31,7 +31,7 @@ pub(super) fn recount(state: &State, spec: &JobSpec, tasks: &JobTasks) -> Option
 
     let mut streak = Streak { failures: 0, latest_cause: String::new() };
     let mut latest = None;
-    for run in active.map(Cow::Borrowed).chain(parked.map(Cow::Owned)) {
+    for run in active.chain(parked.map(Cow::Owned)) {
         let Some(tries) = run.tries else { continue };
         let is_waiting = run.phase != Phase::Running;
 

@@ -454,6 +454,7 @@ mod tests {
     use jiff::Timestamp;
 
     use super::*;
+    use crate::RunResult;
     use crate::state::{Cause, Ending as RunEnding, RunId};
     use documents::schedule::JobName;
 
@@ -500,7 +501,8 @@ mod tests {
             ending: RunEnding::Failed,
             at,
             detail: "no".into(),
-            result: None,
+            // A run with a long output is not packed.
+            result: Some(RunResult { output: "x".repeat(1_000), ..RunResult::default() }.into()),
         }];
         let mut scheduler = State::default();
         for (changes, has_ended) in [(begin, false), (end, true)] {
@@ -513,7 +515,8 @@ mod tests {
                 .expect("nobody else's")
                 .share_ended_runs(&scheduler, &changes);
             assert_eq!(*committed.state, scheduler);
-            let runs = std::ptr::eq(committed.state.run(run).unwrap(), scheduler.run(run).unwrap());
+            let runs =
+                std::ptr::eq(&*committed.state.run(run).unwrap(), &*scheduler.run(run).unwrap());
             let lists = std::ptr::eq(committed.state.runs_of(&job), scheduler.runs_of(&job));
             assert_eq!([runs, lists], [has_ended; 2]);
         }

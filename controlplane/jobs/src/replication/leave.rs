@@ -112,8 +112,10 @@ impl StoredJobs {
             paused.jobs += 1;
         }
 
-        let unheld =
-            self.state.runs().filter(|(_, it)| it.ending().is_none() && !it.obeys_pauses());
+        let unheld = self
+            .state
+            .unpacked_runs()
+            .filter(|(_, it)| it.ending().is_none() && !it.obeys_pauses());
         let unheld: Vec<_> = unheld.map(|(id, run)| (id, run.open)).collect();
         for (run, is_open) in unheld {
             if is_open {

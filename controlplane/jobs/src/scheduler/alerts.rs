@@ -29,7 +29,7 @@ impl Scheduler {
     /// Reports a run that has just ended, if it has failed or its job has recovered.
     pub(super) fn alert_ending(&mut self, id: RunId, output: &str, now: Timestamp) {
         let is_reported = self.readopted.remove(&id);
-        if self.model.state.run(id).and_then(Run::ending) == Some(Ending::Succeeded) {
+        if self.model.state.run(id).and_then(|run| run.ending()) == Some(Ending::Succeeded) {
             self.alert_run_success(id, output, now);
         }
         let Some(run) = self.model.state.run(id) else { return };
@@ -38,7 +38,7 @@ impl Scheduler {
         if items.failures() > MAX_REPORTED_ITEMS {
             if items.has_ended() {
                 let (count, total) = (items.failures(), items.total());
-                let mut incident = incident(JobEvent::Failed, run.batch(id), run);
+                let mut incident = incident(JobEvent::Failed, run.batch(id), &run);
                 incident.cause = format!("{count} of {total} items have failed");
                 (incident.item, incident.ending) = (None, Some(Ending::Failed));
                 incident.details.count = Some(count as usize);
@@ -84,7 +84,7 @@ impl Scheduler {
             _ => return,
         };
         let Some(run) = self.model.state.run(id) else { return };
-        let mut incident = Incident { output: output.into(), ..incident(event, id, run) };
+        let mut incident = Incident { output: output.into(), ..incident(event, id, &run) };
         if run.task.is_some() && event == JobEvent::Failed {
             incident.details.count = Some(failed_tasks + 1);
             return self.report_failed_task(incident, now);
@@ -119,9 +119,9 @@ impl Scheduler {
         };
         let mut failed =
             pipeline.all_runs().filter(|(_, it)| it.ending().is_some_and(Ending::is_failure));
-        let mut incident = incident(JobEvent::Failed, first, pipeline.root);
-        let result = failed.next().and_then(|(_, run)| run.result.as_ref());
-        incident.output = result.map(|it| it.output.clone()).unwrap_or_default();
+        let mut incident = incident(JobEvent::Failed, first, &pipeline.root);
+        let result = failed.next().and_then(|(_, run)| run.result.clone());
+        incident.output = result.map(|it| it.output).unwrap_or_default();
         incident.details.count = Some(1 + failed.count());
         (incident.cause, incident.item, incident.ending) = (cause, None, Some(Ending::Failed));
         let alert = self.model.state.notifications().alert(&incident.job);
@@ -140,7 +140,7 @@ impl Scheduler {
         let recovers = alert.failed && !stays_failed && notifies_once(&self.model, &run.job);
         if alert.overdue && !is_overdue || recovers {
             let cause = "all steps have ended".into();
-            let incident = Incident { cause, ..incident(JobEvent::Recovered, first, run) };
+            let incident = Incident { cause, ..incident(JobEvent::Recovered, first, &run) };
             self.raise(incident, Alert { failed: stays_failed, overdue: is_overdue, ..alert }, now);
         }
     }

@@ -108,7 +108,7 @@ impl Scheduler {
         self.readopt(id, attempts, now);
         let stale = attempts.iter().filter(|token| self.attempts.get(**token).is_none());
         self.effects.extend(stale.map(|token| Effect::Stop(id, *token)));
-        let unknown = hello.stored_runs.iter().filter(|run| self.model.state.run(**run).is_none());
+        let unknown = hello.stored_runs.iter().filter(|run| !self.model.state.has_run(**run));
         let gone = self.model.state.tasks().exclude(unknown.copied().collect());
         self.effects.extend(gone.into_iter().map(|run| Effect::Discard(id, run)));
         let unused = hello.workspaces.iter().filter(|run| !self.workspaces.is_on(**run, id));
@@ -312,11 +312,11 @@ impl Scheduler {
         while let Some((at, id)) = self.later.first().copied().filter(|(at, _)| *at <= now) {
             self.later.pop_first();
             let run = self.model.state.run(id).filter(|_| self.has_place(id, at));
-            if let Some((run, known)) = run.and_then(|run| Some((run, self.model.known(&run.job)?)))
+            if let Some((known, run)) = run.and_then(|run| Some((self.model.known(&run.job)?, run)))
             {
-                let rank = rank(&self.model, &self.queues, id, run, known.spec.placement.priority);
+                let rank = rank(&self.model, &self.queues, id, &run, known.spec.placement.priority);
                 self.queue.insert(
-                    self.workspaces.need(&self.model, id, run, &known.spec),
+                    self.workspaces.need(&self.model, id, &run, &known.spec),
                     rank,
                     at,
                     id,
@@ -419,12 +419,11 @@ impl Scheduler {
     /// Whether a queued run may still start. Since it was queued, it may have been cancelled, or a
     /// rerun of an older run may now have to go first.
     pub(super) fn may_start(&self, id: RunId) -> bool {
-        let waits = |run: &&Run| matches!(run.phase, Phase::Waiting(_));
         self.model
             .state
             .run(id)
-            .filter(waits)
-            .is_some_and(|run| self.slots.has_turn(&self.model, id, run))
+            .filter(|run| matches!(run.phase, Phase::Waiting(_)))
+            .is_some_and(|run| self.slots.has_turn(&self.model, id, &run))
     }
 
     fn launch(&mut self, id: RunId, (worker, need): (WorkerId, &RunRequirements), now: Timestamp) {

@@ -1,6 +1,7 @@
 //! Backfills: selects the scheduled times of a past period to run, and gives their runs a lower
 //! precedence than regular runs.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -150,7 +151,7 @@ fn add_rescheduled_failures(
 }
 
 fn instants_in_history(model: &Model, job: &JobName) -> InstantsInHistory {
-    let mut graph_runs: BTreeMap<RunId, Vec<(RunId, &Run)>> = BTreeMap::new();
+    let mut graph_runs: BTreeMap<RunId, Vec<(RunId, Cow<'_, Run>)>> = BTreeMap::new();
     for id in model.graphs.steps_of(job).iter().flat_map(|step| model.state.runs_of(step).all()) {
         let run = model
             .state

@@ -47,7 +47,7 @@ impl Scheduler {
             .state
             .runs_of(&job)
             .all()
-            .filter_map(|id| self.model.state.run(id).filter(|it| it.open));
+            .filter_map(|id| self.model.state.unpacked_run(id).filter(|it| it.open));
         let (mut shapes, mut seen) = (BTreeSet::new(), BTreeSet::from_iter(steps.clone()));
         for shape in open.filter_map(|run| run.shape()).filter(|shape| shapes.insert(shape.id)) {
             steps.extend(
@@ -66,7 +66,7 @@ impl Scheduler {
             }
             // A job in the middle of a graph leaves the other steps to their trigger rules.
             firsts.extend((run.open && run.job == job).then_some(first));
-            started.extend((cause != Cause::Backfill || !is_new(run)).then_some(first));
+            started.extend((cause != Cause::Backfill || !is_new(&run)).then_some(first));
             runs.extend(run.ending().is_none().then_some((id, first)));
         }
         for first in firsts {

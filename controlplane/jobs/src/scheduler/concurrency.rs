@@ -157,7 +157,7 @@ impl Slots {
         self.stopping = stopping;
         let has_started =
             |run: &Run| run.phase == Phase::Running || run.open && run.tries.is_some();
-        let runs = model.state.runs().filter(|(_, run)| has_started(run));
+        let runs = model.state.unpacked_runs().filter(|(_, run)| has_started(run));
         let runs: Vec<_> = runs.map(|(id, run)| (id, run.job.clone(), run.phase)).collect();
         for (id, job, phase) in runs {
             match phase {
@@ -183,9 +183,9 @@ impl Slots {
     /// Parks a run that is about to start if it lacks a slot, and returns whether it did.
     pub(super) fn park_without_slot(&mut self, model: &Model, queues: &Queues, id: RunId) -> bool {
         let Some(run) = model.state.run(id) else { return false };
-        let Some(limit) = self.reached_limit(model, id, run) else { return false };
+        let Some(limit) = self.reached_limit(model, id, &run) else { return false };
         let priority = model.known(&run.job).map_or(0, |known| known.spec.placement.priority);
-        let rank = rank(model, queues, id, run, priority);
+        let rank = rank(model, queues, id, &run, priority);
         self.parked.entry(limit).or_default().insert((rank, id));
         true
     }

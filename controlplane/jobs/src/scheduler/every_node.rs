@@ -39,14 +39,14 @@ impl Scheduler {
     pub(super) fn split_for_workers(&mut self, first: RunId) -> bool {
         let Some(run) = self.model.state.run(first) else { return false };
         let known = self.model.known(&run.job).filter(|known| known.spec.placement.every_node);
-        let need = known.map(|known| RunRequirements::of(&known.spec, run));
+        let need = known.map(|known| RunRequirements::of(&known.spec, &run));
         let Some(need) = need.filter(|it| it.target == Target::Every) else { return false };
         if self.workers.is_incomplete || self.workers.suits_draining_node(&need.demand) {
             return false;
         }
         let suitable = self.workers.suitable(&need.demand, Target::Any).into_iter();
         let workers: Vec<_> = suitable.filter(|(_, it)| !it.is_closed).map(|(id, _)| id).collect();
-        let mut whole = run.clone();
+        let mut whole = run.into_owned();
         for (index, worker) in (0..).zip(&workers) {
             let id = if index == 0 { first } else { self.model.state.next_run() };
             let part = Some(Part { first, index, item: worker.0.to_string() });
@@ -81,7 +81,7 @@ impl Scheduler {
             _ if is_possible && !is_cordoned => return false,
             Some(_) if run.failures > 0 => (Ending::Failed, run.detail.clone()),
             // With this detail the attempt still counts if its worker returns.
-            Some(_) if is_given_up(run) => (Ending::Unknown, run.detail.clone()),
+            Some(_) if is_given_up(&run) => (Ending::Unknown, run.detail.clone()),
             Some(_) => (Ending::Unknown, format!("{worker} is not available to repeat the run")),
             None if is_cordoned => (Ending::Skipped, format!("{worker} is cordoned or drained")),
             None => (Ending::Failed, format!("{worker} was lost before the run began")),

@@ -1,6 +1,7 @@
 //! `withItemsFrom`, which fans a step out over a list from an earlier step, and the inputs file
 //! with which a later step collects the outputs of all items.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use documents::schedule::pipeline::{ListError, append_items};
@@ -93,12 +94,14 @@ pub(super) fn listed_items(
         return Err((Ending::Skipped, describe(&"was skipped")));
     }
     let lists = pipeline.runs(job).filter(|(_, run)| run.ending() == Some(Ending::Succeeded));
-    let mut lists = lists.map(|(_, run)| run.result.as_ref()?.values.get(value)).peekable();
+    let mut lists =
+        lists.map(|(_, run)| run.result.as_ref()?.values.get(value).cloned()).peekable();
     let (mut items, is_for_http) = (Vec::new(), matches!(spec.action, Action::Http(_)));
     let has_lists = lists.peek().map(drop).ok_or(ListError::Missing);
     let appended = has_lists.and_then(|()| {
-        lists
-            .try_for_each(|it| append_items(it.ok_or(ListError::Missing)?, is_for_http, &mut items))
+        lists.try_for_each(|it| {
+            append_items(&it.ok_or(ListError::Missing)?, is_for_http, &mut items)
+        })
     });
     match appended {
         Err(error) => Err((Ending::Failed, describe(&error))),
@@ -126,8 +129,9 @@ impl InputsCache {
                 .depends_on
                 .iter()
                 .flat_map(|job| model.index.step_runs(&model.state, job, first));
-            let results = runs.filter_map(|id| model.state.run(id)?.result.as_deref());
-            (key, results.flat_map(|result| result.values.clone()).collect())
+            let values =
+                runs.filter_map(|id| Some(model.state.run(id)?.result.as_ref()?.values.clone()));
+            (key, values.flatten().collect())
         });
         values
     }
@@ -150,7 +154,7 @@ impl InputsCache {
         for run in dependencies.flat_map(|job| runs_in_item_order(model, job, first)) {
             let Some(part) = &run.part else { continue };
             let values = run.result.as_ref().map_or(json!({}), |result| json!(result.values));
-            let entry = json!({"job": run.job, "item": part.item, "state": state_name(run), "values": values});
+            let entry = json!({"job": run.job, "item": part.item, "state": state_name(&run), "values": values});
             entries.push(entry.to_string());
             bytes += entries.last().map_or(0, String::len) + 1;
             if bytes > MAX_INPUTS_BYTES {
@@ -185,9 +189,8 @@ pub(super) fn check_outputs(
     let Some(run) = model.state.run(id).filter(|_| own > MAX_OUTPUTS_BYTES) else {
         return Ok(());
     };
-    let results =
-        runs_in_item_order(model, &run.job, run.graph(id)).filter_map(|it| it.result.as_ref());
-    let stored: usize = results.map(|result| size(&result.values, true)).sum();
+    let items = runs_in_item_order(model, &run.job, run.graph(id));
+    let stored: usize = items.filter_map(|it| Some(size(&it.result.as_ref()?.values, true))).sum();
     if own + stored > MAX_LISTS_BYTES { Err(OutputsTooLarge::Lists) } else { Ok(()) }
 }
 
@@ -200,7 +203,7 @@ fn runs_in_item_order<'a>(
     model: &'a Model,
     job: &JobName,
     first: RunId,
-) -> impl Iterator<Item = &'a Run> + use<'a> {
+) -> impl Iterator<Item = Cow<'a, Run>> + use<'a> {
     let runs = model.index.step_runs(&model.state, job, first);
     runs.into_iter().filter_map(|id| model.state.run(id))
 }

@@ -208,7 +208,10 @@ impl Graphs {
         let shape = self.of_job(root)?.shape.clone();
         let earlier = self.latest.get(root).copied().filter(|(id, stored)| {
             now.duration_since(*stored).abs() < MAX_REFERENCE_AGE
-                && state.run(*id).and_then(|it| it.shape()).is_some_and(|it| it.id == shape.id)
+                && state
+                    .unpacked_run(*id)
+                    .and_then(|it| it.shape())
+                    .is_some_and(|it| it.id == shape.id)
         });
         self.latest.insert(root.clone(), (first, earlier.map_or(now, |(_, stored)| stored)));
         Some(earlier.map_or(GraphRef::Shape(shape), |(id, _)| GraphRef::SameAs(id)))

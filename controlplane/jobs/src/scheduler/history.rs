@@ -39,7 +39,7 @@ fn history(
     let ended = model.state.runs_of(job).ended.iter().rev();
     let runs = ended.filter_map(|id| Some((*id, model.state.run(*id)?)));
     let history = runs.enumerate().map(|(newer, (id, run))| {
-        if run.needs_attention() && model.state.belongs_to_backfill(id, run) {
+        if run.needs_attention() && model.state.belongs_to_backfill(id, &run) {
             return (id, newer < MAX_RETAINED_RUNS);
         }
 
@@ -53,7 +53,7 @@ fn history(
         *count += usize::from(latest.replace(run.batch(id)) != Some(run.batch(id)));
         let retention = retention.filter(|_| *count > limit && newer < MAX_RETAINED_RUNS);
         let kept_until =
-            retention.and_then(|it| expiry(model, run, it, now)).filter(|at| *at > now);
+            retention.and_then(|it| expiry(model, &run, it, now)).filter(|at| *at > now);
         next_expiry = next_expiry.into_iter().chain(kept_until).min();
         (id, *count <= limit || kept_until.is_some())
     });
@@ -126,7 +126,7 @@ impl Scheduler {
                     continue;
                 };
                 let Some(graph) = self.model.graphs.of_run(&self.model.state, first) else {
-                    let has_failed = self.model.state.run(id).is_some_and(Run::has_failed);
+                    let has_failed = self.model.state.run(id).is_some_and(|it| it.has_failed());
                     if !(has_failed && supersedes_success(&self.model, id, &mut successes)) {
                         self.forget(id);
                     }
@@ -167,7 +167,7 @@ impl Scheduler {
             self.model
                 .state
                 .run(*id)
-                .is_some_and(|run| run.ending().is_none() || self.is_needed(*id, run))
+                .is_some_and(|run| run.ending().is_none() || self.is_needed(*id, &run))
         };
         if steps.iter().any(is_needed) {
             return;

@@ -1,6 +1,7 @@
 //! Filters and sorts jobs by their runs and their schedule. One step of a search takes bounded time,
 //! whatever the number of jobs, and returns a cursor for the next step.
 
+use std::borrow::Cow;
 use std::collections::HashSet;
 use std::fmt;
 
@@ -127,14 +128,14 @@ impl Scheduler {
         let is_partial = candidates.len() > max_examined;
         candidates.truncate(max_examined);
         let last = candidates.last().filter(|_| is_partial);
-        let next = last.map(|&(number, job)| JobCursor { number, job: job.into() });
+        let next = last.map(|(number, job)| JobCursor { number: *number, job: job.to_string() });
         let mut seen = HashSet::new();
-        candidates.retain(|&(number, job)| {
+        candidates.retain(|(number, job)| {
             job.contains(text.as_str())
-                && (*order != JobOrder::Last || is_latest_run(&self.model, job, RunId(number)))
+                && (*order != JobOrder::Last || is_latest_run(&self.model, job, RunId(*number)))
                 && meets(&self.model, job, *condition)
                 // A timetable can hold a job twice.
-                && (*order != JobOrder::Next || seen.insert(job))
+                && (*order != JobOrder::Next || seen.insert(job.clone()))
         });
         let page = candidates.iter().skip(*offset).take(*limit);
         let jobs = page.filter_map(|(_, job)| self.job_status(job, now)).collect();
@@ -147,23 +148,23 @@ impl Scheduler {
         order: JobOrder,
         after: Option<&JobCursor>,
         max: usize,
-    ) -> Vec<(u64, &str)> {
+    ) -> Vec<(u64, Cow<'_, str>)> {
         let (number, job) = after.map_or((0, ""), |cursor| (cursor.number, &cursor.job));
         match order {
             JobOrder::Name => {
-                self.model.jobs.names_after(job).take(max).map(|job| (0, job)).collect()
+                self.model.jobs.names_after(job).take(max).map(|job| (0, job.into())).collect()
             }
             JobOrder::Last => {
-                let runs = self.model.state.runs_in(..RunId(after.map_or(u64::MAX, |_| number)));
-                runs.rev().take(max).map(|(id, run)| (id.0, &*run.job)).collect()
+                let runs =
+                    self.model.state.runs_in(RunId(0)..RunId(after.map_or(u64::MAX, |_| number)));
+                runs.rev().take(max).map(|(id, run)| (id.0, run.job.to_string().into())).collect()
             }
             JobOrder::Next => {
                 let tables = self.timetables.iter();
                 let mut entries: Vec<_> =
                     tables.flat_map(|table| table.entries_after(number, job).take(max)).collect();
                 entries.sort();
-                entries.truncate(max);
-                entries
+                entries.into_iter().take(max).map(|(at, job)| (at, job.into())).collect()
             }
         }
     }

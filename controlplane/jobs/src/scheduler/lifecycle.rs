@@ -141,7 +141,7 @@ impl Scheduler {
             ending => ending,
         };
         if ending != Ending::Succeeded && !run.cancelled && self.model.state.is_absent(&run.job) {
-            return self.record(absent::interrupt_task(id, run, now));
+            return self.record(absent::interrupt_task(id, &run, now));
         }
         // A newer node may have stored a document that this one cannot read.
         let Some(known) = self.model.known(&run.job) else {
@@ -167,11 +167,11 @@ impl Scheduler {
             _ if throttled_until.is_some() => throttled_until.map(|at| (at, run.failures)),
             Ending::Unknown if spec.delivery == Delivery::AtLeastOnce => {
                 let is_suspect = self.workers.has_shared_fate()
-                    && returning::is_command_lost_in_crash(spec, run, &detail);
+                    && returning::is_command_lost_in_crash(spec, &run, &detail);
                 let wait = if is_suspect {
-                    returning::crash_backoff(run)
+                    returning::crash_backoff(&run)
                 } else {
-                    returning::backoff(run)
+                    returning::backoff(&run)
                 };
                 Some((now.saturating_add(wait).unwrap_or(Timestamp::MAX), run.failures))
             }
@@ -277,7 +277,7 @@ impl Scheduler {
         if let Some(ended) = self.model.state.run(run) {
             let (job, batch) = (ended.job.clone(), ended.batch(run));
             let stays_open =
-                ended.task.is_some() || self.model.state.belongs_to_backfill(run, ended);
+                ended.task.is_some() || self.model.state.belongs_to_backfill(run, &ended);
             self.waiters.wake(&job);
             self.ended_runs.0.push(EndedRun {
                 job,
@@ -308,8 +308,11 @@ impl Scheduler {
         self.queues.reset(&self.model.state, self.clock);
         self.deadlines.reset_deadlines(&self.model, &self.held, self.clock);
         self.graph_progress.review(&self.model.state);
-        let waiting =
-            self.model.state.runs().filter(|(_, run)| matches!(run.phase, Phase::Waiting(_)));
+        let waiting = self
+            .model
+            .state
+            .unpacked_runs()
+            .filter(|(_, run)| matches!(run.phase, Phase::Waiting(_)));
         let waiting: Vec<RunId> = waiting.map(|(id, _)| id).collect();
         waiting.into_iter().for_each(|run| self.enqueue(run));
     }
@@ -322,11 +325,11 @@ impl Scheduler {
             return;
         };
         let Some(known) = self.model.known(&run.job) else { return };
-        let (spec, has_turn) = (&known.spec, self.slots.has_turn(&self.model, id, run));
+        let (spec, has_turn) = (&known.spec, self.slots.has_turn(&self.model, id, &run));
         let is_held = run.obeys_pauses() && (job.paused || spec.suspended);
         if has_turn && !is_held {
             // A clock that was set back must not extend the delay.
-            let longest = longest_wait(spec, id, run);
+            let longest = longest_wait(spec, id, &run);
             if self.hold_for_other_schedules(id, spec) {
                 return;
             }

@@ -60,14 +60,14 @@ pub(super) fn waiting_capacity(model: &Model, job: &str, missed: MissedRuns) -> 
     let waits = |run: &Run| run.cause == Cause::Schedule && is_new(run);
     // Waiting runs are the newest.
     let newest = model.state.runs_of(job).active.iter().rev();
-    let waiting = newest.filter(|id| model.state.run(**id).is_some_and(waits));
+    let waiting = newest.filter(|id| model.state.run(**id).is_some_and(|run| waits(&run)));
     max - waiting.take(max).count()
 }
 
 /// Whether none of the runs created together for `withItems` or `everyNode` has started. The
 /// first of them always starts before the others.
 fn is_new_batch(model: &Model, id: RunId, run: &Run) -> bool {
-    let is_new = |id: RunId| model.state.run(id).is_some_and(is_new);
+    let is_new = |id: RunId| model.state.run(id).is_some_and(|run| is_new(&run));
     is_new(run.batch(id)) && model.batch(id).into_iter().all(is_new)
 }
 
@@ -90,7 +90,7 @@ impl Scheduler {
         let (spec, scheduled) = (&known.spec, run.scheduled);
         let due = now.saturating_sub(spec.policy.delay).unwrap_or(Timestamp::MIN);
         let late = due.duration_since(scheduled);
-        if run.cause != Cause::Schedule || late < SHORT || !is_new_batch(&self.model, id, run) {
+        if run.cause != Cause::Schedule || late < SHORT || !is_new_batch(&self.model, id, &run) {
             return Some(id);
         }
         let job = self.model.state.job(&run.job)?;

@@ -241,7 +241,7 @@ impl Scheduler {
 
     fn without_jobs(state: State, now: Timestamp) -> Self {
         let mut unconfirmed: HashMap<WorkerId, Vec<RunId>> = HashMap::new();
-        for (id, run) in state.runs().filter(|(_, run)| run.phase == Phase::Running) {
+        for (id, run) in state.unpacked_runs().filter(|(_, run)| run.phase == Phase::Running) {
             unconfirmed.entry(run.worker()).or_default().push(id);
         }
 
@@ -567,7 +567,7 @@ impl Scheduler {
                 let Some(run) = self.model.state.run(id) else { continue };
                 let steps = run.shape().filter(|_| run.open).into_iter().flat_map(|it| &it.steps);
                 names.extend(steps.skip(1).map(|step| step.job.clone()));
-                let stays = is_absent && absent::keeps_run(&self.model.state, id, run);
+                let stays = is_absent && absent::keeps_run(&self.model.state, id, &run);
 
                 if let (Phase::Running, Some(token)) = (run.phase, run.token) {
                     self.effects.push(Effect::Stop(run.worker(), token));
@@ -575,8 +575,8 @@ impl Scheduler {
                     let change = match stays {
                         // The result of an attempt that this scheduler knows still counts.
                         true if self.attempts.get(token).is_some() => None,
-                        true => Some(absent::interrupt_task(id, run, self.clock)),
-                        false => pipelines::interrupt_step(&self.model.state, run),
+                        true => Some(absent::interrupt_task(id, &run, self.clock)),
+                        false => pipelines::interrupt_step(&self.model.state, &run),
                     };
                     self.record_some(change);
                 }

@@ -27,7 +27,7 @@ pub(super) fn delays_recovery(model: &Model, id: RunId, jobs: &[JobName]) -> boo
 /// Whether a run is the failed run of a backfill, and was not dismissed.
 pub(super) fn is_open_failure(model: &Model, id: RunId) -> bool {
     let run = model.state.run(id);
-    run.is_some_and(|run| run.needs_attention() && model.state.belongs_to_backfill(id, run))
+    run.is_some_and(|run| run.needs_attention() && model.state.belongs_to_backfill(id, &run))
 }
 
 /// Whether a run belongs to the repetition of an open failure.
@@ -41,7 +41,7 @@ fn has_failure(model: &Model, job: &JobName) -> bool {
     let newest = model.state.runs_of(job).ended.iter().rev().filter_map(|id| model.state.run(*id));
     let mut since_success = newest.take_while(|run| run.ending() != Some(Ending::Succeeded));
 
-    model.index.open_failures(job).is_some() || since_success.any(Run::needs_attention)
+    model.index.open_failures(job).is_some() || since_success.any(|run| run.needs_attention())
 }
 
 pub(super) fn describe_backfill(model: &Model, job: &JobName) -> Option<String> {
@@ -84,8 +84,8 @@ impl Scheduler {
     /// Stops reporting the dropped runs of a job whose scheduled or manual run has succeeded.
     fn close_dropped_runs(&mut self, id: RunId) {
         let state = &self.model.state;
-        let is_regular = |run: &&Run| run.task.is_none() && run.cause != Cause::Backfill;
-        let Some(run) = state.run(id).filter(is_regular) else { return };
+        let is_regular = |run: &Run| run.task.is_none() && run.cause != Cause::Backfill;
+        let Some(run) = state.run(id).filter(|run| is_regular(run)) else { return };
         let Some(job) = state.starved_jobs().get(&run.job).cloned() else { return };
         let Some(mut record) = state.job(&job) else { return };
 
@@ -98,7 +98,7 @@ impl Scheduler {
     /// Keeps an open failure open if this run, which repeats it, is cancelled.
     pub(super) fn mark_repetition(&mut self, id: RunId) {
         if let Some(run) = self.model.state.run(id).filter(|run| !run.repeats_failure) {
-            let repetition = Run { repeats_failure: true, ..run.clone() };
+            let repetition = Run { repeats_failure: true, ..run.into_owned() };
             self.record(Change::Run(id, repetition.into()));
         }
     }
@@ -106,7 +106,7 @@ impl Scheduler {
     fn mark_dismissed(&mut self, runs: &[RunId]) {
         for &id in runs {
             let Some(run) = self.model.state.run(id) else { continue };
-            let dismissed = Run { is_dismissed: true, ..run.clone() };
+            let dismissed = Run { is_dismissed: true, ..run.into_owned() };
 
             self.ended_jobs.insert(dismissed.job.clone());
             self.record(Change::Run(id, dismissed.into()));
@@ -147,7 +147,7 @@ impl Scheduler {
     ) -> Vec<RunId> {
         let open = steps.iter().filter_map(|job| self.model.index.open_failures(job));
         let selected =
-            |id: &RunId| self.model.state.run(*id).is_some_and(|it| is_selected(*id, it));
+            |id: &RunId| self.model.state.run(*id).is_some_and(|it| is_selected(*id, &it));
         let runs: Vec<RunId> = open.flatten().map(|(_, id)| *id).filter(selected).collect();
         self.mark_dismissed(&runs);
 

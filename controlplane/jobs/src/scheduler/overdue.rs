@@ -86,7 +86,7 @@ impl Deadlines {
     ) -> bool {
         let Some(run) = model.state.run(id) else { return false };
         let has_left_out_run = self.late.left_out.remove(&run.job);
-        if !has_left_out_run && !was_late(model, id, run, now) {
+        if !has_left_out_run && !was_late(model, id, &run, now) {
             self.late.recovered.remove(&run.job);
             return false;
         }
@@ -121,7 +121,8 @@ impl Deadlines {
         late.recovered.retain(|job| model.jobs.contains(job));
         late.left_out.retain(|job| model.jobs.contains(job));
         *self = Self { late, ..Self::default() };
-        let active = model.state.runs().filter(|(_, run)| run.ending().is_none() || run.open);
+        let active =
+            model.state.unpacked_runs().filter(|(_, run)| run.ending().is_none() || run.open);
         let active: Vec<RunId> = active.map(|(id, _)| id).collect();
         active.into_iter().for_each(|id| self.watch_deadline(model, id));
         held.iter().for_each(|job| self.watch_due_job(model, job, now));
@@ -148,7 +149,7 @@ pub(super) fn run_deadline(model: &Model, id: RunId) -> Option<Timestamp> {
         }
     };
     (can_miss
-        && !model.state.belongs_to_backfill(id, run)
+        && !model.state.belongs_to_backfill(id, &run)
         && wants_overdue(model, &run.job, Some(id)))
     .then(|| deadline(spec, run.scheduled))
 }
@@ -227,7 +228,7 @@ impl Scheduler {
         let is_overdue = run_deadline(&self.model, id).is_some_and(|at| at <= now);
         let Some(run) = self.model.state.run(id).filter(|_| is_overdue) else { return };
         let cause = match run.phase {
-            Phase::Waiting(_) => format!("the run waits: {}", self.waiting_reason(id, run)),
+            Phase::Waiting(_) => format!("the run waits: {}", self.waiting_reason(id, &run)),
             Phase::Running => "the run has not ended in time (overdueAfter)".into(),
             Phase::Ended(..) => "dependent jobs have not ended in time (overdueAfter)".into(),
         };

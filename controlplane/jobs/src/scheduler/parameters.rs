@@ -66,7 +66,7 @@ pub(super) fn check_parameters(
 /// The parameters that the user's request has set for a run. Of the runs created together for
 /// `withItems` or `everyNode`, only the first stores them.
 pub(super) fn requested_parameters<'a>(model: &'a Model, id: RunId, run: &'a Run) -> &'a Variables {
-    &model.state.run(run.batch(id)).unwrap_or(run).parameters
+    &model.state.unpacked_run(run.batch(id)).unwrap_or(run).parameters
 }
 
 /// Whether a run stores request parameters that other runs in the history still refer to.
@@ -90,12 +90,11 @@ fn parameters_of(
         parameters.extend(requested.clone());
     }
     let mut passed = None;
-    if let Cause::After(id) = run.cause
-        && let Some(first) = model.state.run(id)
-    {
+    let first = if let Cause::After(id) = run.cause { model.state.run(id) } else { None };
+    if let Some(first) = &first {
         parameters.extend(model.known(&first.job).iter().flat_map(|it| it.spec.parameters.clone()));
         requested = &first.parameters;
-        passed = (!parameters.is_empty()).then(|| inputs.values(model, spec, id));
+        passed = (!parameters.is_empty()).then(|| inputs.values(model, spec, run.graph(id)));
     }
     // Only declared names count, so that a step cannot set LD_PRELOAD for the next one.
     for (name, declared) in &mut parameters {
@@ -142,7 +141,7 @@ pub(super) fn with_parameters(
     let mut parameters = model
         .state
         .run(id)
-        .map(|run| parameters_of(model, inputs, id, run, &spec))
+        .map(|run| parameters_of(model, inputs, id, &run, &spec))
         .unwrap_or_default();
     if parameters.is_empty() {
         return spec;

@@ -1,6 +1,7 @@
 //! A view of one run of a dependency graph: its state as a whole, and the steps to start, skip or
 //! repeat. It only reads.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use documents::schedule::{DagRun, JobName, NodeId, Outcome, Step, TriggerRule, Verdict};
@@ -49,7 +50,7 @@ pub(super) struct NextSteps {
 
 pub(super) struct PipelineRun<'a> {
     pub(super) first: RunId,
-    pub(super) root: &'a Run,
+    pub(super) root: Cow<'a, Run>,
     pub(super) graph: Arc<Graph>,
     state: &'a State,
     index: &'a RunIndex,
@@ -71,12 +72,15 @@ impl<'a> PipelineRun<'a> {
         self.index.tally(self.state, job, self.first)
     }
 
-    pub(super) fn runs(&self, job: &JobName) -> impl Iterator<Item = (RunId, &'a Run)> + use<'a> {
+    pub(super) fn runs(
+        &self,
+        job: &JobName,
+    ) -> impl Iterator<Item = (RunId, Cow<'a, Run>)> + use<'a> {
         let (state, runs) = (self.state, self.index.step_runs(self.state, job, self.first));
         runs.into_iter().filter_map(|id| Some((id, state.run(id)?)))
     }
 
-    pub(super) fn all_runs(&self) -> impl Iterator<Item = (RunId, &'a Run)> {
+    pub(super) fn all_runs(&self) -> impl Iterator<Item = (RunId, Cow<'a, Run>)> {
         self.graph.jobs.iter().flat_map(|job| self.runs(job))
     }
 
@@ -92,14 +96,14 @@ impl<'a> PipelineRun<'a> {
     pub(super) fn has_own_input(&self, job: &JobName) -> bool {
         self.graph.step(job).is_some_and(|step| {
             let mut upstream = step.depends_on.iter().flat_map(|on| self.runs(on));
-            step.items_from.is_some() || upstream.any(|(_, run)| has_values(run))
+            step.items_from.is_some() || upstream.any(|(_, run)| has_values(&run))
         })
     }
 
     /// Whether any step may have items, values or files of its own. Skipping a step also skips
     /// its dependents.
     pub(super) fn has_own_data(&self) -> bool {
-        self.graph.uses_pipelines || self.all_runs().any(|(_, run)| has_values(run))
+        self.graph.uses_pipelines || self.all_runs().any(|(_, run)| has_values(&run))
     }
 
     /// The fast path of [`Self::next_steps`], which reads only the direct dependents of the steps
@@ -254,7 +258,7 @@ impl<'a> PipelineRun<'a> {
     }
 
     pub(super) fn status(&self) -> PipelineStatus {
-        let (run, root) = (self.first.0, self.root);
+        let (run, root) = (self.first.0, &self.root);
         if root.open || self.has_active_runs() {
             let state = match root.tries {
                 _ if root.is_pipeline_cancelled() => "Ending",

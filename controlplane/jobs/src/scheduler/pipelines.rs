@@ -39,7 +39,9 @@ impl GraphProgress {
     /// Evaluates all unfinished runs again, since a step that one waits for may have been deleted.
     pub(super) fn review(&mut self, state: &State) {
         self.followed.clear();
-        for (first, _) in state.runs().filter(|(_, run)| run.open && run.ending().is_some()) {
+        for (first, _) in
+            state.unpacked_runs().filter(|(_, run)| run.open && run.ending().is_some())
+        {
             self.ended.entry(first).or_default();
         }
     }
@@ -51,7 +53,7 @@ pub(super) fn edit_pipeline(
     first: RunId,
     edit: impl FnOnce(&mut PipelineRecord),
 ) -> Option<Change> {
-    let mut run = state.run(first)?.clone();
+    let mut run = state.run(first)?.into_owned();
     let pipeline = run.pipeline.get_or_insert_default();
     pipeline.graph = pipeline.graph.take().map(|_| GraphRef::SameAs(first));
     edit(pipeline);

@@ -53,7 +53,7 @@ impl Expiries {
     fn sweep_history(&mut self, model: &Model, now: Timestamp) {
         let is_paused = now.duration_since(self.last_step).abs() < SWEEP_PAUSE;
         let Some(from) = self.sweep.filter(|_| !is_paused) else { return };
-        let mut runs = model.state.runs_in(from..);
+        let mut runs = model.state.runs_in(from..RunId(u64::MAX));
         // The oldest ended run stands for its job.
         let oldest = runs.by_ref().take(SWEEP_RUNS);
         let oldest =

@@ -44,7 +44,7 @@ impl GivenUp {
 
     fn index(&mut self, state: &State) -> &mut HashMap<FencingToken, RunId> {
         self.0.get_or_insert_with(|| {
-            let runs = state.runs().filter(|(_, run)| is_given_up(run));
+            let runs = state.unpacked_runs().filter(|(_, run)| is_given_up(run));
             let tasks = state.tasks().lost().filter(|(_, run)| is_given_up(run));
             let tasks = tasks.filter_map(|(id, run)| Some((run.token?, id)));
             runs.filter_map(|(id, run)| Some((run.token?, id))).chain(tasks).collect()
@@ -141,7 +141,9 @@ impl Scheduler {
             // `Retry` makes an ended run active, which `Run` alone does not. Older releases know both.
             let (job, failures) = (run.job.clone(), run.failures);
             self.record(Change::Retry { run: id, at: now, failures, detail: String::new() });
-            let Some(active) = self.model.state.run(id).cloned() else { continue };
+            let Some(active) = self.model.state.run(id).map(|run| run.into_owned()) else {
+                continue;
+            };
             let losses = active.losses.saturating_sub(1);
             self.record(Change::Run(id, Run { phase: Phase::Running, losses, ..active }.into()));
             self.confirm(id, token, worker);
@@ -159,7 +161,7 @@ impl Scheduler {
         let pipeline = self.model.pipeline(first).filter(|it| !it.root.is_pipeline_cancelled());
         let Some(later) = pipeline.map(|it| it.runs_to_repeat(false).later) else { return };
         let is_left_out = |id: &RunId| {
-            let ending = self.model.state.run(*id).and_then(Run::ending);
+            let ending = self.model.state.run(*id).and_then(|run| run.ending());
             *id != step && matches!(ending, Some(Ending::UpstreamFailed | Ending::Skipped))
         };
         let left_out: Vec<RunId> = later.into_iter().filter(is_left_out).collect();

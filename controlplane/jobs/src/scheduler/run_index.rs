@@ -1,6 +1,7 @@
 //! Indexes of the runs, which follow each change of the state: the runs of each step, the running
 //! batches, and the active runs of backfills. With them, the end of one item reads no other item.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use documents::schedule::{JobName, Step, Upstream};
@@ -44,7 +45,7 @@ impl Entry {
             batch: run.batch(id),
             graph: is_grouped.then(|| run.graph(id)),
             ending: run.ending(),
-            is_backfill: state.belongs_to_backfill(id, run),
+            is_backfill: state.belongs_to_backfill(id, &run),
             failed_instant: run.needs_attention().then_some(run.scheduled),
         })
     }
@@ -128,7 +129,9 @@ pub(super) struct RunIndex {
 impl RunIndex {
     pub(super) fn new(state: &State) -> Self {
         let mut index = Self::default();
-        for (id, entry) in state.runs().filter_map(|(id, _)| Some((id, Entry::of(state, id)?))) {
+        for (id, entry) in
+            state.unpacked_runs().filter_map(|(id, _)| Some((id, Entry::of(state, id)?)))
+        {
             index.insert(id, &entry);
         }
         index
@@ -259,6 +262,6 @@ fn remove_from<T: Ord>(by_job: &mut FastMap<JobName, BTreeSet<T>>, job: &JobName
     }
 }
 
-fn single_root<'a>(state: &'a State, job: &JobName, first: RunId) -> Option<&'a Run> {
+fn single_root<'a>(state: &'a State, job: &JobName, first: RunId) -> Option<Cow<'a, Run>> {
     state.run(first).filter(|run| run.job == *job && run.graph(first) == first)
 }

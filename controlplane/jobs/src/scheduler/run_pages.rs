@@ -45,7 +45,7 @@ impl Scheduler {
         let start = filter.run.map(RunId).or(graph).unwrap_or(RunId(0));
         let end = [filter.before, filter.run.map(|run| run.saturating_add(1))];
         let range = start..RunId(end.into_iter().flatten().min().unwrap_or(u64::MAX)).max(start);
-        let candidates: Box<dyn Iterator<Item = (RunId, &Run)>> = match &job {
+        let candidates: Box<dyn Iterator<Item = (RunId, Cow<'_, Run>)>> = match &job {
             None => Box::new(self.model.state.runs_in(range.clone()).rev()),
             Some(job) => {
                 let mut ids: Vec<_> =
@@ -74,7 +74,7 @@ impl Scheduler {
         let newest = std::iter::from_fn(|| {
             let task = tasks.next_if(|(task, _)| runs.peek().is_none_or(|(run, _)| task > run));
             let task = task.map(|(id, run)| (id, Cow::Owned(run), TASK_WEIGHT));
-            task.or_else(|| runs.next().map(|(id, run)| (id, Cow::Borrowed(run), 1)))
+            task.or_else(|| runs.next().map(|(id, run)| (id, run, 1)))
         });
         let (mut page, mut scanned) = (RunList::default(), 0);
         for (id, run, weight) in newest {

@@ -124,7 +124,7 @@ pub(super) fn has_succeeded(
             run.part.is_none() || run.after.is_none() || done.around(run.scheduled).is_some();
         let is_success = match run.ending() {
             Some(Ending::Skipped) if run.detail.ends_with(REPLACED) => {
-                has_later_success(model, run)
+                has_later_success(model, &run)
             }
             ending => matches!(ending, Some(Ending::Succeeded | Ending::Skipped)),
         };
@@ -142,7 +142,7 @@ pub(super) fn has_succeeded(
         let mut graph_runs = model.graphs.steps_of(root).iter().flat_map(|step| runs_of(step));
         done.around(at).is_some()
             && runs_of(job).all(|(_, run)| run.scheduled != at)
-            && graph_runs.all(|(_, run)| run.scheduled != at || is_complete(run))
+            && graph_runs.all(|(_, run)| run.scheduled != at || is_complete(&run))
     };
     batches.into_iter().any(|(batch, is_success)| is_success && !is_rerun(batch))
         || period.instant.is_some_and(has_left_history)
@@ -188,7 +188,7 @@ impl Scheduler {
         else {
             return false;
         };
-        let Some((job, _)) = missing_run(&self.model, run, spec) else { return false };
+        let Some((job, _)) = missing_run(&self.model, &run, spec) else { return false };
 
         // A start in the future would extend the timeout.
         let stored = run.wait.map(|wait| wait.since);
@@ -223,7 +223,7 @@ impl Scheduler {
             let wait =
                 wait.filter(|(wait_for, wait)| deadline(&self.model, wait.since, wait_for) == at);
             if let Some((wait_for, _)) = wait
-                && let Some(reason) = missing_run_reason(&self.model, run, &known.spec)
+                && let Some(reason) = missing_run_reason(&self.model, &run, &known.spec)
             {
                 let detail = format!("after {:?}, {reason}", wait_for.timeout);
                 self.waiters.by_job.entry(job).and_modify(|runs| _ = runs.remove(&id));

@@ -168,10 +168,11 @@ impl Scheduler {
     pub fn run_list(&self, job: Option<&str>) -> Vec<RunStatus> {
         let job = job.map(|job| job.strip_prefix("default/").unwrap_or(job));
         let mut runs: Vec<RunStatus> = match job {
-            None => self.model.state.runs().map(|(id, run)| self.run_status(id, run)).collect(),
+            None => self.model.state.runs().map(|(id, run)| self.run_status(id, &run)).collect(),
             Some(job) => {
                 let runs = self.model.state.runs_of(job).all();
-                runs.filter_map(|id| Some(self.run_status(id, self.model.state.run(id)?))).collect()
+                runs.filter_map(|id| Some(self.run_status(id, self.model.state.run(id)?.as_ref())))
+                    .collect()
             }
         };
         let tasks = self
@@ -233,10 +234,10 @@ impl Scheduler {
         };
         let last = runs.all().max().and_then(|id| Some((id, self.model.state.run(id)?)));
         let mut last_items = BTreeMap::new();
-        if let Some((id, run)) = last.filter(|(_, run)| run.part.is_some()) {
+        if let Some((id, run)) = last.as_ref().filter(|(_, run)| run.part.is_some()) {
             let all = runs.all().filter_map(|other| Some((other, self.model.state.run(other)?)));
-            for (_, item) in all.filter(|(other, it)| it.batch(*other) == run.batch(id)) {
-                *last_items.entry(state_name(item)).or_default() += 1;
+            for (_, item) in all.filter(|(other, it)| it.batch(*other) == run.batch(*id)) {
+                *last_items.entry(state_name(&item)).or_default() += 1;
             }
         }
         Some(JobStatus {
@@ -247,7 +248,7 @@ impl Scheduler {
             state: state.into(),
             next: next.filter(|_| state == "Scheduled").map(|at| at.to_string()),
             active: runs.active.len() + self.tasks_behind_head(name),
-            last: last.map(|(id, run)| self.run_status(id, run)),
+            last: last.map(|(id, run)| self.run_status(id, &run)),
             last_items,
             reason: self.reason(spec, &job).or_else(|| describe_backfill(&self.model, &spec.name)),
             parameters: masked_variables(&spec.parameters),
@@ -280,7 +281,7 @@ impl Scheduler {
         let mut waiting = waiting.filter(|(_, run)| matches!(run.phase, Phase::Waiting(_)));
         if let Some((id, run)) = waiting.next() {
             let later = match spec.policy.missed {
-                _ if !self.held.contains(name) || run.cause != Cause::Schedule || !is_new(run) => {
+                _ if !self.held.contains(name) || run.cause != Cause::Schedule || !is_new(&run) => {
                     ""
                 }
                 MissedRuns::All => "; those due since start after it (missedRuns: all)",
@@ -288,7 +289,7 @@ impl Scheduler {
                     "; once there is a place, only the latest due run starts (missedRuns)"
                 }
             };
-            return Some(format!("run {} waits: {}{later}", id.0, self.waiting_reason(id, run)));
+            return Some(format!("run {} waits: {}{later}", id.0, self.waiting_reason(id, &run)));
         }
         if let Some(active) = runs.active.first().filter(|_| self.held.contains(name)) {
             let reason = "is active (concurrencyPolicy: Forbid)";

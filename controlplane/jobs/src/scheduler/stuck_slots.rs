@@ -55,7 +55,7 @@ impl Scheduler {
         let mut holders: BTreeMap<&JobName, StuckAttempts<'_>> = BTreeMap::new();
         for (token, run) in self.attempts.on(id) {
             let Some(attempt) = self.attempts.get(token) else { continue };
-            let Some(run) = self.model.state.run(run) else { continue };
+            let Some(run) = self.model.state.unpacked_run(run) else { continue };
 
             let demand = &attempt.demand;
             let age = run.tries.map(|tries| self.clock.duration_since(tries.latest));

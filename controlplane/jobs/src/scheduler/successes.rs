@@ -77,7 +77,7 @@ impl Scheduler {
             && self.model.index.tally(&self.model.state, &run.job, run.graph(id)).has_succeeded()
         {
             let incident =
-                Incident { output: output.into(), ..incident(JobEvent::Succeeded, id, run) };
+                Incident { output: output.into(), ..incident(JobEvent::Succeeded, id, &run) };
             self.report_success(incident, webhooks.into(), now);
         }
     }
@@ -87,7 +87,7 @@ impl Scheduler {
     pub(super) fn alert_graph_end(&mut self, first: RunId, now: Timestamp) {
         let Some(run) = self.model.state.run(first) else { return };
         let cause = "all steps have ended".into();
-        let incident = Incident { cause, item: None, ..incident(JobEvent::Succeeded, first, run) };
+        let incident = Incident { cause, item: None, ..incident(JobEvent::Succeeded, first, &run) };
         self.report_success(incident, self.model.webhooks(&run.job, Some(first)), now);
     }
 

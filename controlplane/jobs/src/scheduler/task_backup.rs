@@ -172,7 +172,7 @@ impl Scheduler {
         }
 
         let state = &self.model.state;
-        let first_run = state.runs().find(|(_, run)| run.task.is_some()).map(|(id, _)| id);
+        let first_run = state.unpacked_runs().find(|(_, run)| run.task.is_some()).map(|(id, _)| id);
         let lowest = first_run.into_iter().chain(state.tasks().lowest_run()).min();
         if let Some(used) = lowest.filter(|run| *run <= last_run) {
             return Err(TaskRestoreError::NumberInUse(used));
@@ -234,9 +234,9 @@ impl Scheduler {
         let graph_of = |id: &RunId| state.run(*id).map_or(*id, |run| run.graph(*id));
         let graphs: BTreeSet<RunId> = numbers.iter().map(graph_of).collect();
 
-        let mut runs: BTreeSet<RunId> = numbers.clone();
-        runs.retain(|id| state.run(*id).is_some());
-        let related = state.runs().filter(|(id, run)| graphs.contains(&run.graph(*id)));
+        let mut runs: BTreeSet<RunId> = numbers | &graphs;
+        runs.retain(|id| state.has_run(*id));
+        let related = state.unpacked_runs().filter(|(id, run)| graphs.contains(&run.graph(*id)));
         runs.extend(related.map(|(id, _)| id));
 
         let is_active =

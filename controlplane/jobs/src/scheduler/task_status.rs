@@ -112,7 +112,7 @@ impl Scheduler {
     /// The status of a task, also if only its outcome is left.
     pub(crate) fn task_status(&self, job: &JobName, id: RunId) -> Option<RunStatus> {
         let state = &self.model.state;
-        let run = state.run(id).map(|run| self.run_status(id, run));
+        let run = state.run(id).map(|run| self.run_status(id, &run));
         run.or_else(|| Some(self.run_status(id, &state.tasks().parked_of(job, id)?)))
             .or_else(|| self.outcome_status(id))
     }

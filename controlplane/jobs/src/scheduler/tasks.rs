@@ -191,9 +191,9 @@ impl Scheduler {
         let token = run.token;
         let running = self.model.index.running_count(&run.job);
 
-        let mut losses = lost_attempts(run);
+        let mut losses = lost_attempts(&run);
         if ending == Ending::Unknown && known.spec.queue != QueuePolicy::default() {
-            let counted = Run { losses: run.losses.saturating_add(1), ..run.clone() };
+            let counted = Run { losses: run.losses.saturating_add(1), ..run.into_owned() };
             losses = counted.losses.into();
             self.record(Change::Run(id, counted.into()));
         }
@@ -234,7 +234,7 @@ impl Scheduler {
         let task = state.tasks().of(&run.job).and_then(|tasks| tasks.details(id));
 
         if task.is_some_and(|task| task.priority > 0) {
-            self.record(Change::Run(id, Run { is_demoted, ..run.clone() }.into()));
+            self.record(Change::Run(id, Run { is_demoted, ..run.into_owned() }.into()));
         }
     }
 

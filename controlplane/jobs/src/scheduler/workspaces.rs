@@ -55,7 +55,7 @@ pub(super) struct Workspaces {
 impl Workspaces {
     pub(super) fn new(state: &State, now: Timestamp) -> Self {
         let owners: BTreeMap<_, _> =
-            state.runs().filter_map(|(id, run)| Some((id, run.workspace?))).collect();
+            state.unpacked_runs().filter_map(|(id, run)| Some((id, run.workspace?))).collect();
         // Their workers may be restarting, and the last scheduler's deadlines are not stored.
         let restarting = owners.values().map(|worker| (*worker, restart_deadline(now))).collect();
         Self { owners, restarting, offered_volumes: Vec::new() }

@@ -53,8 +53,10 @@ impl State {
                 self.with_run(run, |run| run.detail = detail);
                 self.set_result(run, result);
                 self.enter(run, Phase::Ended(ending, at));
-                if let Some(task) =
-                    self.runs.get(&run).filter(|it| it.task.is_some() && !ending.is_failure())
+                if let Some(task) = self
+                    .runs
+                    .get_unpacked(run)
+                    .filter(|it| it.task.is_some() && !ending.is_failure())
                 {
                     self.tasks.finish(run, task, at);
                 }
@@ -106,7 +108,7 @@ impl State {
                 self.tasks.start(&job, id).into_iter().for_each(|run| self.add(id, run))
             }
             TaskChange::Park(id) => {
-                if let Some(run) = self.runs.get(&id).filter(|run| run.task.is_some()) {
+                if let Some(run) = self.runs.get_unpacked(id).filter(|run| run.task.is_some()) {
                     self.tasks.park(id, run);
                     self.forget(id);
                 }
@@ -131,16 +133,22 @@ impl State {
         if let Some(pipeline) = &mut run.pipeline
             && let Some(GraphRef::SameAs(other)) = pipeline.graph
         {
-            pipeline.graph = self.run(other).and_then(Run::shape).cloned().map(GraphRef::Shape);
+            pipeline.graph =
+                self.unpacked_run(other).and_then(Run::shape).cloned().map(GraphRef::Shape);
         }
         let result = run.result.take();
+        let is_new = !self.runs.contains(id);
         self.add(id, run);
-        self.set_result(id, result);
+
+        // Most runs of a snapshot have no result, and need not be packed twice.
+        if result.is_some() || !is_new {
+            self.set_result(id, result);
+        }
     }
 
     /// Stores the result of a run, and drops the oldest output if there is too much.
     fn set_result(&mut self, id: RunId, result: Option<Box<RunResult>>) {
-        if !self.runs.contains_key(&id) {
+        if !self.runs.contains(id) {
             return;
         }
         self.outputs.set(id, result.as_ref().map_or(0, |result| result.output.len()));
@@ -160,7 +168,7 @@ impl State {
     /// Drops the oldest lists while there are too many, except those of unfinished graph runs.
     fn evict_lists(&mut self) {
         while let Some(oldest) = self.lists.evict(|id| {
-            let root = self.runs.get(&id).and_then(|run| self.runs.get(&run.graph(id)));
+            let root = self.runs.get(id).and_then(|run| self.runs.get(run.graph(id)));
             root.is_none_or(|root| !root.open)
         }) {
             self.with_run(oldest, |run| run.result.iter_mut().for_each(|it| it.drop_lists()));
@@ -194,7 +202,7 @@ impl State {
         self.starved.remove(job);
         let runs = self.job_runs.remove(job);
         for run in runs.iter().flat_map(|runs| runs.all()) {
-            self.runs.remove(&run);
+            self.runs.remove(run);
             self.outputs.set(run, 0);
             self.lists.set(run, 0);
         }
@@ -203,19 +211,18 @@ impl State {
     }
 
     fn forget(&mut self, id: RunId) {
-        let Some(run) = self.runs.remove(&id) else { return };
+        let Some(run) = self.runs.get(id) else { return };
+        let job = run.job.clone();
+        let after = run.after.filter(|_| run.ending() != Some(Ending::Succeeded));
+        let missing = after.map(|after| Span { after, until: run.scheduled });
+
+        self.runs.remove(id);
         self.outputs.set(id, 0);
         self.lists.set(id, 0);
-        if let Some(after) = run.after
-            && run.ending() != Some(Ending::Succeeded)
-        {
-            let gone = Span { after, until: run.scheduled };
-            self.with_job(&run.job, |job| job.mark_missing(gone));
+        if let Some(missing) = missing {
+            self.with_job(&job, |job| job.mark_missing(missing));
         }
-        self.with_runs_of(&run.job, |runs| {
-            runs.active.remove(&id);
-            runs.ended.remove(&id);
-        });
+        self.with_runs_of(&job, |runs| runs.remove(id));
     }
 
     /// Records that a run covers a scheduled time of its job, so that backfills skip that time.
@@ -228,7 +235,7 @@ impl State {
         part: Option<&Part>,
         after: Option<Timestamp>,
     ) -> Option<Timestamp> {
-        let first = part.and_then(|part| self.runs.get(&part.first));
+        let first = part.and_then(|part| self.runs.get(part.first));
         let mut after = after.or_else(|| first?.after);
         if cause == Cause::Schedule || after.is_some() {
             self.with_job(job, |job| {
@@ -244,8 +251,8 @@ impl State {
 
     fn add(&mut self, id: RunId, run: Run) {
         let is_over = run.ending().is_some();
-        self.with_runs_of(&run.job, |runs| _ = runs.list(is_over).insert(id));
-        self.runs.insert(id, run.into());
+        self.with_runs_of(&run.job, |runs| runs.insert(id, is_over));
+        self.runs.insert(id, run);
         self.last_run = self.last_run.max(id);
     }
 
@@ -263,14 +270,17 @@ impl State {
 
     /// Sets the phase of a run, and moves the run between its job's active and ended lists.
     fn enter(&mut self, id: RunId, phase: Phase) {
-        let Some(run) = self.runs.get_mut(&id).map(Arc::make_mut) else { return };
-        let was_over = run.ending().is_some();
-        run.phase = phase;
-        let (is_over, job) = (run.ending().is_some(), run.job.clone());
-        if was_over != is_over {
+        let is_over = matches!(phase, Phase::Ended(..));
+        let moved = self.runs.update(id, |run| {
+            let was_over = run.ending().is_some();
+            run.phase = phase;
+            (was_over != is_over).then(|| run.job.clone())
+        });
+
+        if let Some(job) = moved.flatten() {
             self.with_runs_of(&job, |runs| {
-                runs.list(was_over).remove(&id);
-                runs.list(is_over).insert(id);
+                runs.remove(id);
+                runs.insert(id, is_over);
             });
         }
     }
@@ -293,7 +303,7 @@ impl State {
     }
 
     fn with_run(&mut self, run: RunId, change: impl FnOnce(&mut Run)) {
-        self.runs.get_mut(&run).map(Arc::make_mut).map(change);
+        self.runs.update(run, change);
     }
 
     /// Replaces this state's job table with a shared reference to the one in `equal`, which has the
@@ -319,10 +329,10 @@ impl State {
     }
 
     fn share_run(&mut self, equal: &Self, id: RunId) {
-        let Some((own, theirs)) = self.runs.get_mut(&id).zip(equal.runs.get(&id)) else { return };
-        debug_assert_eq!(own, theirs, "both states have applied the same changes");
-        own.clone_from(theirs);
-        let job = &theirs.job;
+        self.runs.share(&equal.runs, id);
+
+        let Some(run) = equal.run(id) else { return };
+        let job = &run.job;
         if let Some((own, theirs)) = self.job_runs.get_mut(job).zip(equal.job_runs.get(job))
             && theirs.active.len() + theirs.ended.len() <= MAX_SHARED_RUNS
         {

@@ -6,13 +6,15 @@
 mod apply;
 mod change;
 pub(super) mod instant;
+mod packed_run;
 mod pipeline;
 mod run;
+mod runs;
 mod uptime;
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeBounds;
+use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 
 pub use self::change::Change;
@@ -24,6 +26,7 @@ pub use self::run::{
     AttemptHistory, Cause, Destination, Ending, FencingToken, Part, Phase, Run, RunId, Wait,
     WorkerId,
 };
+use self::runs::Runs;
 pub(crate) use self::uptime::Uptime;
 use documents::packed_map::PackedMap;
 use documents::schedule::JobName;
@@ -34,6 +37,9 @@ use super::notifications::Notifications;
 use super::run_result::OutputBudget;
 use super::submissions::{Submission, Submissions};
 use super::tasks::{TaskChange, Tasks};
+
+/// The memory of a job's lists of runs, with its name and its entry in their table.
+const JOB_RUNS_BYTES: usize = 180;
 
 /// The jobs and their runs. Clones share the records of jobs and runs, and copy them on write.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,7 +52,7 @@ pub struct State {
     starved: BTreeSet<JobName>,
     /// The active and ended runs of each job that has any.
     job_runs: FastMap<JobName, Arc<JobRuns>>,
-    runs: BTreeMap<RunId, Arc<Run>>,
+    runs: Runs,
     last_run: RunId,
     last_token: FencingToken,
     documents: u64,
@@ -69,7 +75,7 @@ impl Default for State {
             absent: BTreeSet::new(),
             starved: BTreeSet::new(),
             job_runs: FastMap::default(),
-            runs: BTreeMap::new(),
+            runs: Runs::default(),
             last_run: RunId(0),
             last_token: FencingToken(0),
             documents: 0,
@@ -130,8 +136,23 @@ impl State {
 
     /// The run with this ID.
     #[must_use]
-    pub fn run(&self, run: RunId) -> Option<&Run> {
-        self.runs.get(&run).map(|run| &**run)
+    pub fn run(&self, run: RunId) -> Option<Cow<'_, Run>> {
+        self.runs.get(run)
+    }
+
+    /// Like [`Self::run`], for a run that is known to be among [`Self::unpacked_runs`].
+    pub(crate) fn unpacked_run(&self, run: RunId) -> Option<&Run> {
+        self.runs.get_unpacked(run)
+    }
+
+    pub(crate) fn has_run(&self, run: RunId) -> bool {
+        self.runs.contains(run)
+    }
+
+    /// The approximate memory of all runs, with their stored output.
+    pub(crate) fn history_bytes(&self) -> usize {
+        let results = self.outputs.bytes() + self.lists.bytes();
+        self.runs.bytes() + results + self.job_runs.len() * JOB_RUNS_BYTES
     }
 
     /// Whether a run, or the first run of its graph, belongs to a backfill.
@@ -146,13 +167,13 @@ impl State {
 
     /// Like [`Self::belongs_to_backfill`], for a run that the caller has not looked up.
     pub(crate) fn is_backfill(&self, id: RunId) -> bool {
-        self.run(id).is_some_and(|run| self.belongs_to_backfill(id, run))
+        self.run(id).is_some_and(|run| self.belongs_to_backfill(id, &run))
     }
 
     /// Like [`Self::run`], but also finds a waiting or failed task that is no run at present.
     #[must_use]
     pub fn run_or_task(&self, id: RunId) -> Option<Cow<'_, Run>> {
-        self.run(id).map(Cow::Borrowed).or_else(|| self.tasks.parked(id).map(Cow::Owned))
+        self.run(id).or_else(|| self.tasks.parked(id).map(Cow::Owned))
     }
 
     pub(super) fn tasks(&self) -> &Tasks {
@@ -170,16 +191,22 @@ impl State {
     }
 
     /// All runs, the oldest first.
-    pub fn runs(&self) -> impl DoubleEndedIterator<Item = (RunId, &Run)> {
-        self.runs.iter().map(|(id, run)| (*id, &**run))
+    pub fn runs(&self) -> impl DoubleEndedIterator<Item = (RunId, Cow<'_, Run>)> {
+        self.runs_in(RunId(0)..RunId(u64::MAX))
     }
 
     /// The runs with numbers in a range, the oldest first.
     pub(super) fn runs_in(
         &self,
-        range: impl RangeBounds<RunId>,
-    ) -> impl DoubleEndedIterator<Item = (RunId, &Run)> {
-        self.runs.range(range).map(|(id, run)| (*id, &**run))
+        range: Range<RunId>,
+    ) -> impl DoubleEndedIterator<Item = (RunId, Cow<'_, Run>)> {
+        self.runs.range(range)
+    }
+
+    /// The active runs, steps, items, tasks, lost attempts and open failures of backfills, and few
+    /// others, the oldest first. Unlike [`Self::runs`], they do not grow with the number of jobs.
+    pub(super) fn unpacked_runs(&self) -> impl Iterator<Item = (RunId, &Run)> {
+        self.runs.unpacked()
     }
 
     /// The undelivered notifications, and the alerts of jobs.
@@ -285,7 +312,7 @@ impl State {
         let mut shapes = StoredShapes::default();
         let runs = self
             .runs()
-            .map(move |(id, run)| Change::Run(id, shapes.deduplicate(id, run.clone()).into()));
+            .map(move |(id, run)| Change::Run(id, shapes.deduplicate(id, run.into_owned()).into()));
         let notifications = self.notifications.snapshot().map(Change::Notification);
         let submissions = self.submissions.iter().cloned().map(Change::Submission);
         let restored = self.tasks.restored.clone().map(TaskChange::Restored).map(Change::Task);

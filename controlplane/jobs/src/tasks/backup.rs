@@ -131,7 +131,7 @@ pub(crate) fn export(
 
         let delivery = delivery_of(job);
         let rows = tasks.iter_from(first).filter_map(|(id, task)| {
-            let stage = saved_stage(task, job, state.run(*id), delivery, now)?;
+            let stage = saved_stage(task, job, state.unpacked_run(*id), delivery, now)?;
             Some(Row::Task(*id, Task { packed: task.packed.clone(), stage }))
         });
         let mut rows = rows.peekable();

@@ -15,8 +15,8 @@ fn two_workers(fields: &str) -> Harness {
 }
 
 /// Returns the `everyNode` run that was assigned to [`WORKER`].
-fn first_part(harness: &Harness) -> &Run {
-    harness.scheduler.state().run(RunId(1)).expect("the run")
+fn first_part(harness: &Harness) -> Run {
+    harness.scheduler.state().run(RunId(1)).expect("the run").into_owned()
 }
 
 #[test]

@@ -73,7 +73,7 @@ fn values_are_stored_only_for_a_graph() {
     for (id, job, stored) in [(1, "alone", 0), (2, "a", 1)] {
         harness.run(job);
         harness.end_with(job, Succeeded, &[("ROWS", "7")]);
-        let result = harness.scheduler.state().run(RunId(id)).and_then(|run| run.result.as_ref());
+        let result = harness.scheduler.state().run(RunId(id)).and_then(|run| run.result.clone());
         assert_eq!(result.expect("a result").values.len(), stored, "{job}");
     }
 }
