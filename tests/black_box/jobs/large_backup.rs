@@ -11,15 +11,15 @@ const JOBS: usize = 140;
 
 /// A job of a megabyte, which stands for thousands of small ones. Each tenth follows the next one.
 fn large_job(number: usize) -> String {
-    let http = json!({"url": "http://127.0.0.1:1/", "method": "POST", "body": "x".repeat(1_000_000)});
+    let http =
+        json!({"url": "http://127.0.0.1:1/", "method": "POST", "body": "x".repeat(1_000_000)});
     let spec = match number % 10 {
         0 => json!({"dependsOn": [format!("job-{}", number + 1)], "http": http}),
         _ => json!({"schedule": "@at 2100-01-01T00:00:00Z", "http": http}),
     };
 
     let metadata = json!({"name": format!("job-{number}")});
-    let document =
-        json!({"apiVersion": "corelane.dev/v1", "kind": "ScheduledJob", "metadata": metadata, "spec": spec});
+    let document = json!({"apiVersion": "corelane.dev/v1", "kind": "ScheduledJob", "metadata": metadata, "spec": spec});
     format!("---\n{document}\n")
 }
 

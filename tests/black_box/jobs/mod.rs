@@ -8,6 +8,7 @@ mod full_disk;
 mod generated_clients;
 mod large_backup;
 mod light_workers;
+mod many_jobs;
 mod neighbours;
 mod notifications;
 mod parameters;

@@ -24,6 +24,7 @@ mod released_jobs;
 mod released_moves;
 mod released_recovery;
 mod released_restore;
+mod released_runs;
 mod released_switching;
 mod released_tasks;
 mod reload_command;
