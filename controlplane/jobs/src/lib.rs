@@ -85,10 +85,10 @@ pub use schedule_history::ScheduleHistory;
 pub use scheduler::{
     BackfillPlan, BackfillRange, Counts, DamagedRuns, Effect, EndedRun, ExportedRuns, JobCursor,
     JobSearch, JobStatus, Lateness, Launch, MAX_RELEASED, Offer, ParameterError, PipelineStatus,
-    PoolStatus, QueueMetrics, ReleasedSchedule, RequestError, Rerun, RestoredRuns, RestoredTasks,
-    RunFilter, RunRestoreStep, RunStatus, Scheduler, SkippedRuns, StepContext, TaskCounts,
-    TaskMetrics, TaskRestoreError, TaskRestoreStep, UnknownJob, UnknownWorker, WorkerHello,
-    WorkerStatus, WorkspaceUse, assumed_runs,
+    PoolStatus, QueueMetrics, ReleaseRequest, Released, ReleasedSchedule, RequestError, Rerun,
+    RestoredRuns, RestoredTasks, RunFilter, RunRestoreStep, RunStatus, Scheduler, SkippedRuns,
+    StepContext, TaskCounts, TaskMetrics, TaskRestoreError, TaskRestoreStep, UnknownJob,
+    UnknownWorker, WorkerHello, WorkerStatus, WorkspaceUse, assumed_runs,
 };
 pub use secrets::SecretValues;
 pub use service::{JobService, Membership, ServiceOptions};

@@ -12,7 +12,7 @@ use support::http_node::Folder;
 use super::released::{archive, end, run_state, start, unpack};
 
 /// The Git commit on which the writer of the archive was based.
-const RELEASE: &str = "649bbe059";
+const RELEASE: &str = "649bbe05";
 const ARCHIVE: &str = "runs.tar.gz";
 const TIMEOUT: Duration = Duration::from_secs(20);
 
