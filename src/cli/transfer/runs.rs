@@ -105,7 +105,7 @@ fn warnings(skipped: &[SkippedRuns]) -> String {
             let _ = writeln!(
                 text,
                 "warning: job {job} skips the runs that may have run after the backup; to start \
-                 them: corelane job backfill {job} {from} {to}"
+                 them: corelane job backfill {job} --from {from} --to {to}"
             );
         }
         if *requested > 0 {

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use support::Node;
-use support::commands::{apply, must};
+use support::commands::{apply, must, run_with};
 use support::http_node::Folder;
 
 use super::cluster::{kill, start};
@@ -51,7 +51,8 @@ fn it_is_previewed_and_restored_in_pages() {
     assert_eq!(planned.matches("created (dry run)").count(), JOBS);
     assert_eq!(planned.matches("deleted (dry run)").count(), 1);
 
-    must(new.admin, &["cluster", "restore", "--all", &backup]);
+    let restored = run_with(new.admin, &["cluster", "restore", "--all", &backup], "");
+    assert!(restored.good && restored.err.contains("in pages"), "{}", restored.err);
     assert_eq!(paused_and_all(&new), (vec!["job-99".into()], JOBS));
     assert_eq!(preview(), "no document differs from the backup\n");
 }

@@ -32,7 +32,7 @@ fn all_pages_are_one_array_or_one_table() {
     assert!(jobs.iter().map(|job| &job["name"]).eq(&names));
     assert_eq!(must(node.admin, &["job", "ls"]).lines().count(), 1 + JOBS);
 
-    must(node.admin, &["job", "enqueue", "j0007"]);
+    must(node.admin, &["job", "enqueue", "j0007", "--body", ""]);
     assert_eq!(must(node.admin, &["job", "runs"]).lines().count(), 1 + 1);
 }
 

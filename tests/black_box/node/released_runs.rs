@@ -60,7 +60,7 @@ fn write_files() {
     let node = start(&dir, "data", &[]);
     apply(node.admin, JOBS);
     for run in 1..=3 {
-        must(node.admin, &["job", "enqueue", "echo"]);
+        must(node.admin, &["job", "enqueue", "echo", "--body", ""]);
         eventually("a task", TIMEOUT, || run_state(&node, run) == "Succeeded");
     }
 
