@@ -455,7 +455,7 @@ impl JobState {
         }
         let member = self.member.get().filter(|member| worker.0 != member.node && worker.0 != 0);
         let Some(member) = member else {
-            let read = self.output_space.read(wanted);
+            let read = self.output_space.read_async(wanted).await;
             return read.map_err(JobError::missing);
         };
         let away = |reason: &str| {

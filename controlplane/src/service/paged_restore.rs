@@ -1,7 +1,7 @@
 //! Restores a backup that exceeds one request.
 //!
 //! The client uploads its text in parts, and then asks for one page of documents after the other. So
-//! no request and no Raft entry has all jobs, and the client knows how far a failed restore has come.
+//! independent jobs spread over many Raft entries, and the client knows how far a failure has come.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};

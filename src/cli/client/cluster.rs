@@ -247,7 +247,7 @@ fn restore(options: &RestoreOptions) -> Result<(), String> {
             let scope = RestoreScope {
                 replaces_keys: options.replace,
                 has_tasks: options.tasks,
-                has_runs: options.runs,
+                continues_schedules: options.runs,
             };
             return restore_all(file, &backup, &client, cache, scope);
         }

@@ -10,13 +10,14 @@ pub(super) struct PagePrinter<T> {
     output: Output,
     /// The header and the rows of a table.
     rows: fn(&[T]) -> Vec<Vec<String>>,
-    /// The header that was printed last. `None` before the first item.
+    is_empty: bool,
+    /// The header that was printed last.
     header: Option<Vec<String>>,
 }
 
 impl<T: Serialize> PagePrinter<T> {
     pub(super) fn new(output: Output, rows: fn(&[T]) -> Vec<Vec<String>>) -> Self {
-        Self { output, rows, header: None }
+        Self { output, rows, is_empty: true, header: None }
     }
 
     pub(super) fn print(&mut self, page: &[T]) -> Result<(), String> {
@@ -24,10 +25,11 @@ impl<T: Serialize> PagePrinter<T> {
             return Ok(());
         }
 
+        let is_first = std::mem::take(&mut self.is_empty);
         if self.output == Output::Json {
             let array = serde_json::to_string_pretty(page).map_err(|error| error.to_string())?;
             let elements = array.trim_start_matches('[').trim_end_matches("\n]");
-            let separator = if self.header.replace(Vec::new()).is_some() { ',' } else { '[' };
+            let separator = if is_first { '[' } else { ',' };
             return print_text(&format!("{separator}{elements}"));
         }
 
@@ -42,11 +44,11 @@ impl<T: Serialize> PagePrinter<T> {
 
     /// Ends the list. After an error, the JSON stays incomplete, so that no reader takes it for all.
     pub(super) fn finish(self) -> Result<(), String> {
-        match (self.output == Output::Json, self.header) {
-            (true, None) => print_text("[]\n"),
-            (true, Some(_)) => print_text("\n]\n"),
-            (false, None) => print_text(&table(&(self.rows)(&[]))),
-            (false, Some(_)) => Ok(()),
+        match self.output {
+            Output::Json if self.is_empty => print_text("[]\n"),
+            Output::Json => print_text("\n]\n"),
+            _ if self.is_empty => print_text(&table(&(self.rows)(&[]))),
+            _ => Ok(()),
         }
     }
 }

@@ -24,7 +24,7 @@ use super::backup_dir::{
 use super::documents::{DocumentClient, DocumentError};
 use super::export_to_file;
 use super::quotas::QuotaClient;
-use super::runs::{RunClient, RunOptions};
+use super::runs::{RunClient, RunOptions, is_older_release};
 use super::tasks::{self, TaskClient, TaskFile};
 use crate::stdout::print_text;
 
@@ -219,14 +219,14 @@ pub(crate) struct RestoreScope {
     /// Whether to restore the tasks, some of which may have run since the backup.
     pub(crate) has_tasks: bool,
     /// Whether the jobs that may run twice continue from the backup.
-    pub(crate) has_runs: bool,
+    pub(crate) continues_schedules: bool,
 }
 
 impl RestoreScope {
     /// The flags that repeat this restore.
     fn flags(self) -> String {
         let tasks = if self.has_tasks { " --tasks" } else { "" };
-        let runs = if self.has_runs { " --runs" } else { "" };
+        let runs = if self.continues_schedules { " --runs" } else { "" };
         format!("--replace{tasks}{runs}")
     }
 }
@@ -319,9 +319,12 @@ pub(crate) fn restore_all(
 
     // Before the documents, whose schedules can start runs, and whose routes can enqueue tasks.
     let has_documents = configuration.documents() > 0;
-    let options = RunOptions { continues: scope.has_runs, has_documents };
+    let options = RunOptions { continues: scope.continues_schedules, has_documents };
     let unfinished = run_client.restore_schedules(runs, options);
-    let unfinished = unfinished.map_err(|error| incomplete(error.to_string()))?;
+    let unfinished = unfinished.map_err(|error| match is_older_release(&error) {
+        true => not_begun("--runs: an older release schedules jobs; upgrade it"),
+        false => incomplete(error.to_string()),
+    })?;
     let imported = imports_tasks.then(|| task_client.import(tasks)).transpose();
     let imported = imported.map_err(|error| incomplete(error.to_string()))?;
 

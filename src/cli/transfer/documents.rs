@@ -45,23 +45,24 @@ impl DocumentClient<'_> {
         eprintln!("warning: the backup is restored in pages, without its history of revisions");
 
         let mut all = Written::default();
-        let mut remaining = backup.documents();
-        loop {
+        let mut remaining = None;
+        let cause = loop {
             let page = match self.step(upload, PageStep::Restore) {
                 Ok(page) => page,
-                Err(error) => {
-                    let cause = error_message(error);
-                    let restored = all.documents.len();
-                    return Err(DocumentError::Incomplete { cause, restored, remaining });
-                }
+                Err(error) => break error_message(error),
             };
 
-            remaining = page.remaining;
             merge(&mut all, page.written);
-            if remaining == 0 {
+            if page.remaining == 0 {
                 return Ok(all);
             }
-        }
+            if remaining.replace(page.remaining).is_some_and(|before| before <= page.remaining) {
+                break "the jobs change during the restore".into();
+            }
+        };
+
+        let remaining = remaining.unwrap_or_else(|| backup.documents());
+        Err(DocumentError::Incomplete { cause, restored: all.documents.len(), remaining })
     }
 
     /// Reports what [`Self::restore`] would do.

@@ -61,9 +61,7 @@ impl RunClient<'_> {
             let step =
                 RunRestoreStep::Schedules { page: page.into(), continues, expects_documents };
             let restored = match self.call(&step) {
-                Err(CallError::NoRoute(_) | CallError::Refused(Rejection { status: 404, .. }))
-                    if !continues =>
-                {
+                Err(error) if is_older_release(&error) && !continues => {
                     eprintln!(
                         "warning: an older release schedules jobs; it skips the runs that came due \
                          since the backup, and does not name them"
@@ -86,7 +84,9 @@ impl RunClient<'_> {
         let mut runs = 0;
 
         for page in pages {
-            runs += self.call(&RunRestoreStep::Unfinished { page: (*page).into() })?.unfinished;
+            let restored = self.call(&RunRestoreStep::Unfinished { page: (*page).into() })?;
+            eprint!("{}", warnings(&restored.skipped));
+            runs += restored.unfinished;
         }
         Ok(runs)
     }
@@ -94,6 +94,11 @@ impl RunClient<'_> {
     fn call(&self, step: &RunRestoreStep) -> Result<RestoredRuns, CallError> {
         post_with_retries(self.admin, self.status, RESTORE_RUNS, step)
     }
+}
+
+/// Whether the node or the scheduler cannot restore runs.
+pub(super) fn is_older_release(error: &CallError) -> bool {
+    matches!(error, CallError::NoRoute(_) | CallError::Refused(Rejection { status: 404, .. }))
 }
 
 fn warnings(skipped: &[SkippedRuns]) -> String {

@@ -46,7 +46,7 @@ impl<'a> RestorePages<'a> {
         independent.sort_by_cached_key(|name| size(wanted, name) > size(current, name));
 
         let mut pages = Vec::new();
-        let mut bytes = 0;
+        let mut bytes: usize = page.iter().map(|name| size(wanted, name) + OVERHEAD_BYTES).sum();
         for name in independent {
             let added = size(wanted, name) + OVERHEAD_BYTES;
             if bytes > 0 && bytes + added > PAGE_BYTES {

@@ -13,9 +13,10 @@ mod stopped;
 use std::fmt;
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
-use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
+use std::time::{Duration, Instant};
 
 use self::compaction::{Compaction, Snapshot};
 use super::attachments;
@@ -34,6 +35,8 @@ const HEAD: usize = 8;
 const GROWTH: u64 = 16 << 20;
 /// Size of a log from which it is compacted on another thread.
 const MIN_BACKGROUND_BYTES: u64 = 2 * GROWTH;
+/// The pause after a failed compaction, whose file competes with commits for the last space.
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Why the job log cannot be opened.
 #[derive(Debug)]
@@ -70,6 +73,7 @@ pub struct LogFile {
     identity: String,
     is_broken: bool,
     compaction: Option<Compaction>,
+    compaction_failed: Option<Instant>,
 }
 
 impl LogFile {
@@ -120,6 +124,7 @@ impl LogFile {
             identity: identity.to_owned(),
             is_broken: false,
             compaction: None,
+            compaction_failed: None,
         }
     }
 
@@ -169,6 +174,19 @@ impl LogFile {
         self.base = snapshot.length;
         Ok(())
     }
+
+    /// Notes a failed compaction. If that has already replaced the file, later commits would be lost.
+    fn fail_compaction(&mut self, error: io::Error) -> LogError {
+        self.compaction_failed = Some(Instant::now());
+
+        let inodes = self
+            .directory
+            .join(NAME)
+            .metadata()
+            .and_then(|current| Ok((current.ino(), self.file.metadata()?.ino())));
+        self.is_broken |= inodes.is_ok_and(|(current, own)| current != own);
+        LogError::Later(error)
+    }
 }
 
 impl Log for LogFile {
@@ -194,7 +212,7 @@ impl Log for LogFile {
 
     fn shorten(&mut self, state: &State) -> Result<(), LogError> {
         if let Some(compaction) = self.compaction.take_if(|it| it.is_finished()) {
-            return self.finish_compaction(compaction).map_err(LogError::Later);
+            return self.finish_compaction(compaction).map_err(|error| self.fail_compaction(error));
         }
         if self.length < 2 * self.base + GROWTH || self.compaction.is_some() || self.is_broken {
             return Ok(());
@@ -202,9 +220,12 @@ impl Log for LogFile {
         if self.length < MIN_BACKGROUND_BYTES {
             return self.compact(state);
         }
+        if self.compaction_failed.is_some_and(|at| at.elapsed() < RETRY_INTERVAL) {
+            return Ok(());
+        }
 
         let started = Compaction::start(&self.directory, &self.identity, state, self.length);
-        self.compaction = Some(started.map_err(LogError::Later)?);
+        self.compaction = Some(started.map_err(|error| self.fail_compaction(error))?);
         Ok(())
     }
 
@@ -213,7 +234,8 @@ impl Log for LogFile {
             return Ok(());
         }
         self.compaction = None;
-        *self = Self::write(&self.directory, &self.identity, state).map_err(LogError::Later)?;
+        let written = Self::write(&self.directory, &self.identity, state);
+        *self = written.map_err(|error| self.fail_compaction(error))?;
         Ok(())
     }
 }

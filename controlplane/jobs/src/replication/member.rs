@@ -181,7 +181,7 @@ impl JobState {
             MAKE_ROOM => written(&self.disk.release_spare()),
             ASK => written(&self.answer_other(read(body)?).await?),
             OUTPUT => {
-                let read = self.output_space.read(read(body)?);
+                let read = self.output_space.read_async(read(body)?).await;
                 read.map_err(|error| error.to_string())
             }
             HAND_OVER => member.group.transfer(node).await.map(|()| Vec::new()),

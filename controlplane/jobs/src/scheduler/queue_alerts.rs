@@ -58,8 +58,11 @@ fn after(start: Timestamp, length: Duration) -> Timestamp {
 impl QueueAlerts {
     /// The time of the next notification of a job's burst. `None` if this failure begins the burst.
     fn join_burst(&mut self, job: &JobName, now: Timestamp) -> Option<Timestamp> {
-        if let Some(burst) = self.bursts.get(job) {
-            return Some(after(burst.latest_notification.min(now), burst.interval));
+        if let Some(burst) = self.bursts.get_mut(job) {
+            // The retry for a full webhook must not notify the others early.
+            self.failure_timers.remove(job);
+            burst.latest_notification = burst.latest_notification.min(now);
+            return Some(after(burst.latest_notification, burst.interval));
         }
 
         let burst = Burst { latest_notification: now, interval: FIRST_INTERVAL };
@@ -139,7 +142,7 @@ impl Scheduler {
         let job = incident.job.clone();
         let webhooks = self.failure_webhooks(&job);
 
-        let is_folded = notifies_once(&self.model, &job);
+        let is_folded = notifies_once(&self.model, &job) && !webhooks.is_empty();
         match is_folded.then(|| self.queue_alerts.join_burst(&job, now)).flatten() {
             Some(due) => self.hold(Unreported { incident, webhooks }, due),
             None => {
@@ -221,8 +224,9 @@ impl Scheduler {
         summary.cause = format!("{count} tasks have failed; the latest: {}", incident.cause);
         summary.details.count = Some(count);
 
+        let waiting = webhooks.len();
         webhooks = self.post_if_room(&summary, webhooks, now);
-        if webhooks.is_empty() {
+        if webhooks.is_empty() || webhooks.len() < waiting {
             self.queue_alerts.count_notification(&job, now);
         }
         self.hold(Unreported { incident, webhooks }, after(now, ROOM_INTERVAL));

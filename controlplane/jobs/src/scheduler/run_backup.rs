@@ -94,7 +94,7 @@ pub enum RunRestoreStep {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct RestoredRuns {
-    /// For `schedules`: the jobs that leave out runs.
+    /// The jobs that leave out runs.
     pub skipped: Vec<SkippedRuns>,
     /// The number of unfinished runs that the page has, or for `unfinished` that were added.
     pub unfinished: usize,
@@ -203,6 +203,32 @@ impl SavedJob {
         let (schedule, zone) = parse_source(&self.schedule, &self.job, self.record.since)?;
         schedule.next(&zone, self.record.decided).filter(|at| *at <= until)
     }
+
+    /// The gap that an earlier restore has left in the record `own`, unless it was filled since.
+    fn remaining_gap(&self, own: &JobRecord) -> Option<SkippedRuns> {
+        let end = own.dropped.filter(|dropped| dropped.reason == Dropped::TooLate)?.at;
+        let missed = self.first_undecided(end).filter(|at| own.done.around(*at).is_none());
+        skipped_runs(&self.job, &[], missed, end)
+    }
+}
+
+/// Names the unfinished runs `lost`, and the scheduled times from `missed` to `end`.
+fn skipped_runs(
+    job: &str,
+    lost: &[&SavedRun],
+    missed: Option<Timestamp>,
+    end: Timestamp,
+) -> Option<SkippedRuns> {
+    let scheduled = lost.iter().filter(|run| run.cause != Cause::Request);
+    let from = scheduled.map(|run| run.scheduled).chain(missed).min();
+    let requested = lost.iter().filter(|run| run.cause == Cause::Request).count();
+
+    (from.is_some() || requested > 0).then(|| SkippedRuns {
+        job: job.into(),
+        from: from.map(|at| at.to_string()),
+        to: format!("{end:.0}"),
+        requested,
+    })
 }
 
 impl Scheduler {
@@ -239,9 +265,17 @@ impl Scheduler {
                     }
                 }
                 RunRestoreStep::Unfinished { .. } => {
+                    let mut lost = Vec::new();
                     for run in &saved.unfinished {
-                        restored.unfinished += usize::from(self.restore_run(&saved, run, now));
+                        if self.has_had(&saved.job, run) {
+                            continue;
+                        }
+                        match self.restore_run(&saved, run, now) {
+                            true => restored.unfinished += 1,
+                            false => lost.push(run),
+                        }
                     }
+                    restored.skipped.extend(skipped_runs(&saved.job, &lost, None, now));
                 }
             }
         }
@@ -251,7 +285,7 @@ impl Scheduler {
     fn restore_schedule(
         &mut self,
         saved: SavedJob,
-        is_requested: bool,
+        may_continue: bool,
         now: Timestamp,
     ) -> Option<SkippedRuns> {
         let state = &self.model.state;
@@ -261,15 +295,18 @@ impl Scheduler {
         let own = state.job(&saved.job).filter(|_| has_history);
 
         // This cluster knows better if it has followed the schedule itself, or has another one.
-        if own.as_ref().is_some_and(|own| {
-            own.since <= saved.record.decided || own.expression != saved.record.expression
-        }) {
-            return None;
+        if let Some(own) = &own {
+            if own.expression != saved.record.expression {
+                return None;
+            }
+            if own.since <= saved.record.decided {
+                return saved.remaining_gap(own);
+            }
         }
 
         // A node with `--config` has followed the schedule since its start.
         let gap_end = own.as_ref().map_or(now, |own| own.since);
-        let continues = is_requested && !saved.at_most_once;
+        let continues = may_continue && !saved.at_most_once;
         let missed = saved.first_undecided(gap_end).filter(|_| !continues);
 
         let SavedJob { job, mut record, unfinished, .. } = saved;
@@ -300,35 +337,35 @@ impl Scheduler {
             self.pending_restore.expect_documents(now);
         }
 
-        let lost = if is_requested { &[][..] } else { &unfinished };
-        let scheduled = lost.iter().filter(|run| run.cause != Cause::Request);
-        let from = scheduled.map(|run| run.scheduled).chain(missed).min();
-        let requested = lost.iter().filter(|run| run.cause == Cause::Request).count();
-
-        (from.is_some() || requested > 0).then(|| SkippedRuns {
-            job: job.to_string(),
-            from: from.map(|at| at.to_string()),
-            to: format!("{gap_end:.0}"),
-            requested,
-        })
+        let lost = Vec::from_iter(unfinished.iter().filter(|_| !may_continue));
+        skipped_runs(&job, &lost, missed, gap_end)
     }
 
-    /// Adds an unfinished run, unless this cluster has had it. Returns whether it did.
+    /// Whether this cluster has, or has had, an unfinished run of the backup.
+    fn has_had(&self, job: &str, run: &SavedRun) -> bool {
+        let state = &self.model.state;
+        let is_same = |id: RunId| {
+            state
+                .run(id)
+                .is_some_and(|it| it.scheduled == run.scheduled && it.parameters == run.parameters)
+        };
+
+        match run.after {
+            Some(_) => state.job(job).is_some_and(|it| it.done.around(run.scheduled).is_some()),
+            None => state.runs_of(job).all().any(is_same),
+        }
+    }
+
+    /// Adds an unfinished run, unless its job is missing or has replaced it. Returns whether it did.
     fn restore_run(&mut self, saved: &SavedJob, run: &SavedRun, now: Timestamp) -> bool {
         let SavedRun { scheduled, after, cause, .. } = *run;
         let job = &saved.job;
         let state = &self.model.state;
-        let Some((known, record)) = self.model.known(job).zip(state.job(job)) else { return false };
+        let Some((known, _)) = self.model.known(job).zip(state.job(job)) else { return false };
 
-        let runs = state.runs_of(job);
-        let is_same = |id: RunId| state.run(id).is_some_and(|it| it.scheduled == scheduled);
-        let is_known = match after {
-            Some(_) => record.done.around(scheduled).is_some(),
-            None => runs.all().any(is_same),
-        };
-        let is_replaced =
-            known.spec.policy.concurrency == ConcurrencyPolicy::Replace && !runs.active.is_empty();
-        if is_known || is_replaced || matches!(cause, Cause::After(_)) {
+        let is_replaced = known.spec.policy.concurrency == ConcurrencyPolicy::Replace
+            && !state.runs_of(job).active.is_empty();
+        if is_replaced || matches!(cause, Cause::After(_)) {
             return false;
         }
 

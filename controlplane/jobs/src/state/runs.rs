@@ -122,8 +122,8 @@ impl Runs {
         }
 
         let number = id.0 / CHUNK_RUNS;
-        if let Some((own, theirs)) = self.chunks.get_mut(&number).zip(equal.chunks.get(&number)) {
-            debug_assert_eq!(own, theirs, "both states have applied the same changes");
+        let chunks = self.chunks.get_mut(&number).zip(equal.chunks.get(&number));
+        if let Some((own, theirs)) = chunks.filter(|(own, theirs)| **own == **theirs) {
             own.clone_from(theirs);
         }
     }

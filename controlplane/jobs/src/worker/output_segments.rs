@@ -132,12 +132,13 @@ pub(super) struct Segments {
 }
 
 impl Segments {
-    /// Reads the segments with these numbers, which earlier processes have left.
+    /// Reads the segments with these numbers, which earlier processes have left. Changes none, since
+    /// the old process of an upgrade may still write.
     pub(super) fn load(directory: &Path, mut numbers: Vec<u32>) -> Self {
         let mut all = Self { directory: directory.to_owned(), ..Self::default() };
         numbers.sort_unstable();
 
-        for &number in &numbers {
+        for number in numbers {
             let path = all.path(number);
             let modified = fs::metadata(&path).and_then(|metadata| metadata.modified());
             match modified.and_then(|modified| Ok((modified, fs::read(&path)?))) {
@@ -149,9 +150,14 @@ impl Segments {
                 Err(error) => tracing::warn!("{}: {error}", path.display()),
             }
         }
-
-        numbers.into_iter().for_each(|number| all.reclaim(number));
         all
+    }
+
+    /// Frees the space of the records that earlier processes have discarded.
+    pub(super) fn reclaim_all(&mut self) {
+        for number in Vec::from_iter(self.segments.keys().copied()) {
+            self.reclaim(number);
+        }
     }
 
     /// The size of all segments.
@@ -214,7 +220,11 @@ impl Segments {
             // If this fails, the scheduler discards the output again after the next start.
             let _ = match &self.newest {
                 Some((number, file)) if *number == entry.segment => erase(file),
-                _ => self.open(entry.segment).and_then(|file| erase(&file)),
+                _ => self.open(entry.segment).and_then(|file| {
+                    erase(&file)?;
+                    self.restore_age(entry.segment, &file);
+                    Ok(())
+                }),
             };
             self.reclaim(entry.segment);
         }
@@ -228,14 +238,30 @@ impl Segments {
     /// Deletes the oldest segment, and returns the number of its outputs.
     pub(super) fn delete_oldest(&mut self) -> u64 {
         let Some(&oldest) = self.segments.keys().next() else { return 0 };
+        let lost = self.unlist_segment(oldest);
         self.delete(oldest);
+        lost
+    }
+
+    /// Removes the outputs of a segment from the index, and returns their number.
+    fn unlist_segment(&mut self, number: u32) -> u64 {
+        if self.segments.get(&number).is_none_or(|segment| segment.live_bytes == 0) {
+            return 0;
+        }
 
         let mut lost = 0;
         self.index.retain(|_, entries| {
-            lost += entries.extract_if(.., |entry| entry.segment == oldest).count() as u64;
+            lost += entries.extract_if(.., |entry| entry.segment == number).count() as u64;
             !entries.is_empty()
         });
         lost
+    }
+
+    /// Resets the time of a changed file, from which the next process takes the segment's age.
+    fn restore_age(&self, number: u32, file: &File) {
+        if let Some(segment) = self.segments.get(&number) {
+            let _ = file.set_modified(segment.modified); // only the order of deletions depends on it
+        }
     }
 
     fn path(&self, number: u32) -> PathBuf {
@@ -368,22 +394,28 @@ impl Segments {
         let room = segment_limit(self.bytes).saturating_sub(records.len() as u64);
         let previous = self.segments.range(..number).next_back();
 
-        if let Some((&previous, _)) = previous.filter(|(_, segment)| segment.bytes <= room) {
+        if let Some((&previous, segment)) = previous.filter(|(_, segment)| segment.bytes <= room) {
             let file = self.open(previous)?;
+            file.set_len(segment.bytes)?; // cuts off a torn record
             self.write_records(previous, &file, &records, modified)?;
+            self.restore_age(previous, &file);
             file.sync_data()?;
+
+            self.unlist_segment(number); // damaged records
             self.delete(number);
             return Ok(());
         }
 
         let new = AtomicFile::create(&self.path(number), PRIVATE)?;
         new.file().write_all_at(&records, 0)?;
+        self.restore_age(number, new.file());
         new.commit()?;
 
         // Before the segment is emptied, whose live bytes these entries would otherwise reduce.
         for Record { run, attempt, .. } in decode(&records) {
             self.unlist(run, &(attempt..=attempt));
         }
+        self.unlist_segment(number); // damaged records
         self.bytes -= self.segments.insert(number, Segment::new(modified)).map_or(0, |it| it.bytes);
         self.add_records(number, &records);
         Ok(())
@@ -432,6 +464,7 @@ mod tests {
             }
             if run % 300 == 0 {
                 segments = load(&directory);
+                segments.reclaim_all();
             }
         }
 
@@ -446,6 +479,25 @@ mod tests {
             assert!(segments.files() <= 6, "{}", segments.files());
             assert_eq!(fs::read_dir(&directory).unwrap().count(), segments.files());
         }
+        fs::remove_dir_all(directory).unwrap();
+    }
+
+    #[test]
+    fn loading_changes_no_file_and_a_damaged_record_does_not_outlive_a_rewrite() {
+        let directory = directory("segments-damaged");
+        let mut old = load(&directory);
+        old.append(RunId(1), 1, b"bad").unwrap();
+        old.append(RunId(2), 1, b"good").unwrap();
+        old.append(RunId(3), 1, &[1; 1_000]).unwrap();
+        let mut segments = load(&directory);
+
+        old.discard(RunId(3), 1..=1);
+        assert_eq!(load(&directory).bytes(), old.bytes());
+
+        old.open(1).unwrap().write_all_at(b"x", HEAD_BYTES as u64).unwrap();
+        segments.discard(RunId(3), 1..=1);
+        segments.discard(RunId(1), 1..=1);
+        assert_eq!(segments.read(RunId(2), 1).unwrap(), b"good");
         fs::remove_dir_all(directory).unwrap();
     }
 

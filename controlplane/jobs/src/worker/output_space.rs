@@ -172,7 +172,7 @@ impl OutputSpace {
     /// Reads what earlier processes have left. In an upgrade, that may have grown since a first read.
     pub(super) fn measure(&self) {
         *lock(&self.files) = None;
-        self.with_files(|_| ());
+        self.with_files(|files| files.segments.reclaim_all());
     }
 
     /// The size of the output of the attempts that have ended. Does not block.
@@ -279,6 +279,12 @@ impl OutputSpace {
         let mut bytes = Vec::new();
         file.take(PART).read_to_end(&mut bytes)?;
         Ok(bytes)
+    }
+
+    /// Like [`Self::read`], on another thread, since that may wait for the rewrite of a segment.
+    pub(crate) async fn read_async(self: &Arc<Self>, wanted: OutputRequest) -> io::Result<Vec<u8>> {
+        let space = self.clone();
+        tokio::task::spawn_blocking(move || space.read(wanted)).await?
     }
 
     /// Deletes old output if necessary. Returns whether `bytes` more may be written.

@@ -101,3 +101,23 @@ fn a_slow_receiver_gets_the_true_count_last() {
         assert!(deliver(&mut harness).is_empty());
     }
 }
+
+#[test]
+fn a_dead_webhook_does_not_end_the_folding_for_another() {
+    let webhooks = "notify: [{url: 'http://chat/'}, {url: 'http://dead/'}], notifyOnce: true";
+    let mut harness = Harness::new(&[job("a", webhooks)]);
+    let mut fail_after = |seconds| {
+        harness.after(seconds);
+        fail_tasks(&mut harness, 1);
+
+        let mut pending = harness.scheduler.state().notifications().pending().clone();
+        pending.retain(|_, it| serde_json::to_string(&it.url).expect("JSON").contains("chat"));
+        pending.keys().for_each(|id| harness.scheduler.finish_notification(*id));
+        pending.len()
+    };
+
+    // Fills the backlog of the dead one.
+    assert!((0..12).map(|_| fail_after(3_700)).sum::<usize>() > 10);
+    let posted: usize = (0..100).map(|_| fail_after(1)).sum();
+    assert!(posted <= 4, "{posted}");
+}

@@ -76,7 +76,7 @@ fn only_jobs_that_may_run_twice_continue_and_a_repeated_restore_adds_nothing() {
         assert_eq!(running(&new), expected);
         assert_eq!(new.newest("once").0, Some(Unknown));
 
-        assert_eq!(restore(&mut new, &documents, &page, true), []);
+        assert_eq!(restore(&mut new, &documents, &page, true), [skipped("once", 2)]);
         assert_eq!(running(&new), expected);
     }
 }
@@ -94,6 +94,9 @@ fn without_the_flag_each_gap_is_named_and_a_backfill_fills_it() {
     let named = restore(&mut new, &documents, &page, false);
     assert_eq!(named, [skipped("finished", 2), skipped("unfinished", 1)]);
     assert!(new.running.is_empty());
+
+    let repeated = restore(&mut new, &documents, &page, false);
+    assert_eq!(repeated, [skipped("finished", 2), skipped("unfinished", 2)]);
 
     for SkippedRuns { job, from, to, .. } in named {
         let range = (super::at(&from.expect("a time")), super::at(&to));
