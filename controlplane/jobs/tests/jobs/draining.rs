@@ -21,7 +21,8 @@ fn a_draining_node_misses_no_part_and_keeps_its_run() {
     assert_eq!(harness.run("all"), "replacing plain");
     let runs = harness.scheduler.state().runs().filter(|(_, run)| run.token.is_some());
     let runs: Vec<_> = runs.collect();
-    let runs: Vec<_> = runs.iter().map(|(_, run)| (&*run.job, run.worker(), run.cancelled)).collect();
+    let runs: Vec<_> =
+        runs.iter().map(|(_, run)| (&*run.job, run.worker(), run.cancelled)).collect();
     assert_eq!(runs, [("replacing", WORKER, false), ("plain", WorkerId(2), false)]);
     let mut jobs = harness.scheduler.job_list(None, 3, harness.now).into_iter();
     let reason = jobs.find(|job| job.name == "replacing").and_then(|job| job.reason);
