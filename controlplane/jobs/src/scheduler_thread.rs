@@ -371,6 +371,7 @@ impl<L: Log + 'static> SchedulerThread<L> {
         let running = self.scheduler.running();
         let state = self.scheduler.state();
         let jobs = state.job_count() - state.absent_count();
+        let history_bytes = state.history_bytes();
         let workers = self.scheduler.reachable();
         if is_report_due {
             self.waiting = (self.scheduler.waiting_for_workers(), Instant::now());
@@ -380,7 +381,15 @@ impl<L: Log + 'static> SchedulerThread<L> {
             *lock(&self.shared.health) = JobHealth { silent_workers, ..self.scheduler.health() };
         }
         let (waiting, counts) = (self.waiting.0, *self.scheduler.counts());
-        let metrics = JobMetrics { jobs, running, waiting, workers, counts, tasks: self.tasks };
+        let metrics = JobMetrics {
+            jobs,
+            running,
+            waiting,
+            workers,
+            counts,
+            tasks: self.tasks,
+            history_bytes,
+        };
         let (replies, ended_runs) =
             (std::mem::take(&mut self.replies), self.scheduler.ended_runs().to_vec());
         let count = changes.len();
@@ -478,6 +487,12 @@ pub(super) fn response(scheduler: &mut Scheduler, call: SchedulerCall, now: Time
         }
         SchedulerCall::RestoreTasks(step) => {
             json(serde_json::to_value(scheduler.restore_tasks(step, now)?))
+        }
+        SchedulerCall::ExportRuns(after) => {
+            json(serde_json::to_value(scheduler.export_runs(&after)))
+        }
+        SchedulerCall::RestoreRuns(step) => {
+            json(serde_json::to_value(scheduler.restore_runs(&step, now)?))
         }
         SchedulerCall::Act(request) => {
             let runs = super::api::act(scheduler, request, now)?;

@@ -4,14 +4,17 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use controlplane::Backup;
-use controlplane::api::{Management, MembersRequest, Written};
+use controlplane::api::{Management, MembersRequest};
 use controlplane::stopped::Keep;
 
 use super::{Server, error_message, report, standby, status, token, verify};
 use crate::cli::stopped::leave;
 use crate::cli::transfer::backup::{
-    CacheAccess, FullBackup, RestoreScope, backup_all, report_secrets, restore_all,
+    CacheAccess, FullBackup, RestoreScope, backup_all, not_begun, report_secrets, restore_all,
+    status_of,
 };
+use crate::cli::transfer::documents::{DocumentClient, DocumentError};
+use crate::cli::transfer::runs::{RunClient, RunOptions};
 use crate::stdout::print_text;
 
 /// Flags of `corelane cluster`.
@@ -123,6 +126,10 @@ struct RestoreOptions {
     /// Also restore the waiting and failed tasks. Those that have run since the backup run again.
     #[arg(long, requires = "all")]
     tasks: bool,
+    /// Let jobs with `delivery: atLeastOnce` continue from the backup, as after a restart. Their runs since
+    /// then run again.
+    #[arg(long, requires = "all")]
+    runs: bool,
     /// Do not take over the CA, token key and trust domain of the backup, as for a test copy of a cluster.
     #[arg(long)]
     new_identity: bool,
@@ -237,19 +244,49 @@ fn restore(options: &RestoreOptions) -> Result<(), String> {
             FullBackup::read(file, options.tasks).map_err(|error| error.to_string())?;
         backup.configuration = select(backup.configuration);
         if !options.dry_run {
-            let scope = RestoreScope { replaces_keys: options.replace, has_tasks: options.tasks };
+            let scope = RestoreScope {
+                replaces_keys: options.replace,
+                has_tasks: options.tasks,
+                continues_schedules: options.runs,
+            };
             return restore_all(file, &backup, &client, cache, scope);
+        }
+        if options.tasks {
+            print_text(&format!("{} restored (dry run)\n", backup.counted_tasks()))?;
         }
         backup.configuration
     } else {
         select(Backup::read(file).map_err(|error| error.to_string())?)
     };
 
-    let path = match options.dry_run {
-        true => "/api/v1/cluster/restore/preview",
-        false => "/api/v1/cluster/restore",
+    let status = status_of(&client)?;
+    // A node with --config can restore the rest of `--all`, if the backup has no documents.
+    if let Some(reason) = status.read_only.as_ref().filter(|_| !*all || backup.documents() > 0) {
+        return Err(reason.clone());
+    }
+
+    let documents = DocumentClient { admin: &client, status: &status };
+    let runs = if options.dry_run { String::new() } else { backup.assumed_runs() };
+    if !runs.is_empty() {
+        documents.check(&backup).map_err(not_begun)?;
+
+        let options = RunOptions { continues: false, has_documents: true };
+        let restored =
+            RunClient { admin: &client, status: &status }.restore_schedules(&runs, options);
+        restored.map_err(error_message)?;
+    }
+
+    let restored = match options.dry_run {
+        true => documents.preview(&backup),
+        false => documents.restore(&backup),
     };
-    let restored: Written = client.post(path, &backup).map_err(error_message)?;
+    let restored = restored.map_err(|error| match error {
+        DocumentError::Incomplete { .. } => {
+            format!("{error}\nthe restore is incomplete; repeat it")
+        }
+        error => error.to_string(),
+    })?;
+
     restored.warnings.iter().for_each(|warning| eprintln!("warning: {}", warning.text));
     if restored.documents.is_empty() {
         return print_text("no document differs from the backup\n");

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use atomic_file::stored_file::FileError;
 use clap::Args;
 use controlplane::Backup;
-use controlplane::api::{Client, ServerAddress, Status, Written};
+use controlplane::api::{Client, ServerAddress, Status};
 use jobs::{Collisions, JobList, RestoredTasks, TaskRestoreError};
 use transfer::address::Address;
 use transfer::counts::keys as counted;
@@ -21,13 +21,12 @@ use super::address::{TlsFiles, parse_address};
 use super::backup_dir::{
     BackupDirError, CONFIGURATION, KEYS, NewBackup, OptionalFiles, TASKS, USERS, locate, verify,
 };
+use super::documents::{DocumentClient, DocumentError};
 use super::export_to_file;
 use super::quotas::QuotaClient;
+use super::runs::{RunClient, RunOptions, is_older_release};
 use super::tasks::{self, TaskClient, TaskFile};
 use crate::stdout::print_text;
-
-const RESTORE: &str = "/api/v1/cluster/restore";
-const PREVIEW: &str = "/api/v1/cluster/restore/preview";
 
 /// How long a restore waits for the replica sets before it writes keys.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -95,7 +94,7 @@ fn on_this_machine(address: SocketAddr) -> SocketAddr {
     }
 }
 
-fn status_of(admin: &Client) -> Result<Status, String> {
+pub(crate) fn status_of(admin: &Client) -> Result<Status, String> {
     admin.get("/api/v1/status").map_err(|error| error.to_string())
 }
 
@@ -114,7 +113,7 @@ fn status_with_token(admin: &Client) -> Result<Status, String> {
 ///
 /// # Errors
 /// A message with the cause. An earlier backup in the directory is left unchanged, unless only
-/// quotas or tasks are missing.
+/// quotas, tasks or runs are missing.
 pub(crate) fn backup_all(
     directory: &Path,
     admin: &Client,
@@ -136,6 +135,8 @@ pub(crate) fn backup_all(
         return Err(format!("{error}\nthe earlier backup has tasks; choose another directory"));
     }
     let tasks = exported.unwrap_or_default();
+    let runs = RunClient { admin, status: &status }.export();
+    let run_error = runs.as_ref().err().map(ToString::to_string);
 
     configuration.has_no_tasks = task_error.is_none() && tasks.is_empty();
     let path = new.path(CONFIGURATION);
@@ -150,7 +151,8 @@ pub(crate) fn backup_all(
         &users.iter().flat_map(|line| [line, &b"\n"[..]]).collect::<Vec<_>>().concat(),
     )?;
     let task_count = tasks.tasks();
-    let optional = OptionalFiles { quotas, tasks: tasks.into_content() };
+    let optional =
+        OptionalFiles { quotas, tasks: tasks.into_content(), runs: runs.unwrap_or_default() };
     new.commit(&optional)?;
     if status.nodes.len() > 1 && !configuration.is_replicated() {
         eprintln!(
@@ -170,6 +172,9 @@ pub(crate) fn backup_all(
 
     if let Some(error) = task_error {
         return Err(format!("the backup lacks the tasks: {error}"));
+    }
+    if let Some(error) = run_error {
+        return Err(format!("the backup lacks the unfinished runs: {error}"));
     }
     let down = status.nodes.iter().filter(|node| node.silent.is_some()).count();
     if down > 1 && !optional.quotas.is_empty() {
@@ -203,6 +208,7 @@ pub(crate) struct FullBackup {
     pub(crate) configuration: Backup,
     quotas: String,
     tasks: TaskFile,
+    runs: String,
 }
 
 /// The flags of `restore --all`.
@@ -212,6 +218,17 @@ pub(crate) struct RestoreScope {
     pub(crate) replaces_keys: bool,
     /// Whether to restore the tasks, some of which may have run since the backup.
     pub(crate) has_tasks: bool,
+    /// Whether the jobs that may run twice continue from the backup.
+    pub(crate) continues_schedules: bool,
+}
+
+impl RestoreScope {
+    /// The flags that repeat this restore.
+    fn flags(self) -> String {
+        let tasks = if self.has_tasks { " --tasks" } else { "" };
+        let runs = if self.continues_schedules { " --runs" } else { "" };
+        format!("--replace{tasks}{runs}")
+    }
 }
 
 /// Why a directory of [`backup_all`] cannot be read.
@@ -233,13 +250,20 @@ impl FullBackup {
     /// # Errors
     /// If a file is missing or damaged. The file of the tasks may be missing unless `needs_tasks`.
     pub(crate) fn read(directory: &Path, needs_tasks: bool) -> Result<Self, FullBackupError> {
-        let OptionalFiles { quotas, tasks } = verify(directory)?;
+        let OptionalFiles { quotas, tasks, runs } = verify(directory)?;
         let configuration = Backup::read(&locate(directory, CONFIGURATION))?.with_replication();
 
         if needs_tasks && tasks.is_empty() && !configuration.has_no_tasks {
             return Err(FullBackupError::NoTasks(directory.join(TASKS)));
         }
-        Ok(Self { configuration, quotas, tasks: TaskFile::parse(tasks)? })
+
+        let runs = if runs.is_empty() { configuration.assumed_runs() } else { runs };
+        Ok(Self { configuration, quotas, tasks: TaskFile::parse(tasks)?, runs })
+    }
+
+    /// The number of tasks, for messages.
+    pub(crate) fn counted_tasks(&self) -> String {
+        tasks::counted(self.tasks.tasks())
     }
 }
 
@@ -254,7 +278,7 @@ pub(crate) fn restore_all(
     access: &CacheAccess,
     scope: RestoreScope,
 ) -> Result<(), String> {
-    let FullBackup { configuration, quotas, tasks } = backup;
+    let FullBackup { configuration, quotas, tasks, runs } = backup;
     let status = status_with_token(admin)?;
     if let Some(reason) = status.read_only.as_ref().filter(|_| configuration.documents() > 0) {
         return Err(format!("the backup has documents, and {reason}"));
@@ -273,29 +297,56 @@ pub(crate) fn restore_all(
         require_database_zero(directory)?;
     }
 
-    // Before the documents, whose schedules can start runs, and whose routes can enqueue tasks.
+    let document_client = DocumentClient { admin, status: &status };
     let task_client = TaskClient { admin, status: &status };
-    let mut imported = None;
-    match (tasks.is_empty(), scope.has_tasks) {
-        (true, _) => {}
-        (false, false) => task_client.reserve(tasks),
-        (false, true) => imported = Some(import_tasks(&task_client, backup)?),
+    let run_client = RunClient { admin, status: &status };
+    let imports_tasks = scope.has_tasks && !tasks.is_empty();
+    let imports_jobs = imports_tasks || !runs.is_empty();
+
+    // A cluster that refuses the documents must not be left with the state of their jobs.
+    if imports_jobs {
+        document_client.check(configuration).map_err(not_begun)?;
+    }
+    if imports_tasks {
+        task_client.begin(tasks).map_err(|error| not_begun(format!("--tasks: {error}")))?;
+    } else if !tasks.is_empty() {
+        task_client.reserve(tasks);
     }
 
-    let flags = if scope.has_tasks { "--replace --tasks" } else { "--replace" };
+    let flags = scope.flags();
     let incomplete =
         |reason: String| format!("{reason}\nthe restore is incomplete; repeat it with {flags}");
 
-    let written = admin.post_with(status.token_file.clone(), RESTORE, configuration);
-    let written: Written = written.map_err(|error| match imported {
-        Some(_) => incomplete(error.to_string()),
-        None => error.to_string(),
+    // Before the documents, whose schedules can start runs, and whose routes can enqueue tasks.
+    let has_documents = configuration.documents() > 0;
+    let options = RunOptions { continues: scope.continues_schedules, has_documents };
+    let unfinished = run_client.restore_schedules(runs, options);
+    let unfinished = unfinished.map_err(|error| match is_older_release(&error) {
+        true => not_begun("--runs: an older release schedules jobs; upgrade it"),
+        false => incomplete(error.to_string()),
+    })?;
+    let imported = imports_tasks.then(|| task_client.import(tasks)).transpose();
+    let imported = imported.map_err(|error| incomplete(error.to_string()))?;
+
+    let written = document_client.restore(configuration).map_err(|error| {
+        let has_begun = imports_jobs || matches!(error, DocumentError::Incomplete { .. });
+        if has_begun { incomplete(error.to_string()) } else { error.to_string() }
     })?;
     written.warnings.iter().for_each(|warning| eprintln!("warning: {}", warning.text));
     let quota_errors = QuotaClient(admin, &status).import(quotas);
     let restored = wait_for_replica_sets(admin).and_then(|()| restore_cache(directory, &cache));
-    let (users, left_out, keys) = restored.map_err(incomplete)?;
+    let (users, left_out, keys) = restored.map_err(|error| {
+        incomplete(format!("{error}\nthe documents are restored, but not all keys and users"))
+    })?;
     print_text(&format!("{} restored\n", contents(configuration, users, &left_out, keys)))?;
+
+    let added = run_client.restore_unfinished(&unfinished);
+    if let runs @ 1.. = added.map_err(|error| incomplete(error.to_string()))? {
+        print_text(&format!(
+            "{runs} unfinished {} restored\n",
+            if runs == 1 { "run" } else { "runs" }
+        ))?;
+    }
     match imported {
         Some(added) => start_tasks(&task_client, tasks, added)?,
         None if scope.has_tasks => print_text("0 tasks restored, since the backup has none\n")?,
@@ -316,23 +367,9 @@ pub(crate) fn restore_all(
     ))
 }
 
-/// Adds the tasks and their IDs without starting them, and returns the number of new tasks.
-fn import_tasks(client: &TaskClient<'_>, backup: &FullBackup) -> Result<u64, String> {
-    let TaskClient { admin, status } = client;
-
-    // A cluster that refuses the documents must not be left with the tasks.
-    if status.read_only.is_none() {
-        admin
-            .post::<Written>(PREVIEW, &backup.configuration)
-            .map_err(|error| format!("{error}\nnothing was restored"))?;
-    }
-
-    client
-        .begin(&backup.tasks)
-        .map_err(|error| format!("--tasks: {error}\nnothing was restored"))?;
-    client.import(&backup.tasks).map_err(|error| {
-        format!("{error}\nthe restore is incomplete; repeat it with --replace --tasks")
-    })
+/// The message for an error before the first change.
+pub(crate) fn not_begun(error: impl std::fmt::Display) -> String {
+    format!("{error}\nnothing was restored")
 }
 
 /// Lets the imported tasks start, and reports them. Fails if some were dropped.

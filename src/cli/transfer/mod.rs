@@ -3,7 +3,9 @@
 mod address;
 pub(crate) mod backup;
 mod backup_dir;
+pub(crate) mod documents;
 mod quotas;
+pub(crate) mod runs;
 mod tasks;
 
 use std::fs::{self, File};

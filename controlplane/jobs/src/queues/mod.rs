@@ -48,7 +48,7 @@ impl Queues {
         self.by_job.retain(|job, _| state.job(job).is_some());
 
         // A new scheduler continues the pace of the last one.
-        for (_, run) in state.runs().filter(|(_, run)| run.task.is_some()) {
+        for (_, run) in state.unpacked_runs().filter(|(_, run)| run.task.is_some()) {
             if let Some(tries) = run.tries {
                 self.queue(&run.job).pacer.observe_start(tries.latest);
             }
@@ -152,6 +152,13 @@ impl Queues {
         now: Timestamp,
     ) -> Option<String> {
         self.by_job.get(job)?.overload.problem(running, now)
+    }
+
+    /// Ends the [limit](Self::overload_limit) of a job.
+    pub(crate) fn end_overload(&mut self, job: &str) {
+        if let Some(queue) = self.by_job.get_mut(job) {
+            queue.overload = Default::default();
+        }
     }
 
     /// Looks at a job's tasks if they may have waited for the end of an attempt.

@@ -20,11 +20,10 @@ use super::group::JobsMachine;
 use crate::disk_budget::MAKE_ROOM;
 use crate::job_state::{JobState, SchedulerLocation};
 use crate::protocol::{
-    ASK, HAND_OVER, HEARTBEAT, LIGHT_OUTPUT, OUTPUT, POLL, ProtocolError, RELAY_ALIVE,
+    ASK, FLEET_SIZE, HAND_OVER, HEARTBEAT, LIGHT_OUTPUT, OUTPUT, POLL, ProtocolError, RELAY_ALIVE,
     RELAY_COLLECT, RELAY_SUBMIT,
 };
 use crate::state::WorkerId;
-use crate::worker::read_output;
 
 const LOG_TARGET: &str = "controlplane::jobs::member";
 
@@ -176,12 +175,13 @@ impl JobState {
                 self.queued_heartbeats.add_remote(read(body)?);
                 written(&())
             }
+            FLEET_SIZE => written(&self.fleet_size()),
             LIGHT_OUTPUT => written(&self.request_output(read(body)?).await),
             CLOCK => written(&jiff::Timestamp::now().as_millisecond()),
             MAKE_ROOM => written(&self.disk.release_spare()),
             ASK => written(&self.answer_other(read(body)?).await?),
             OUTPUT => {
-                let read = read_output(&self.output_dir(), read(body)?);
+                let read = self.output_space.read_async(read(body)?).await;
                 read.map_err(|error| error.to_string())
             }
             HAND_OVER => member.group.transfer(node).await.map(|()| Vec::new()),

@@ -43,6 +43,7 @@ mod requests;
 mod restore;
 mod retention;
 mod returning;
+mod run_backup;
 mod run_index;
 mod run_pages;
 mod sensors;
@@ -94,10 +95,13 @@ use self::pipelines::GraphProgress;
 use self::queue::{RunQueue, Turn};
 use self::queue_alerts::QueueAlerts;
 pub use self::request_error::{RequestError, UnknownJob};
-use self::restore::PendingPauses;
+use self::restore::PendingRestore;
 pub(super) use self::restore::{Restore, token_floor};
 use self::retention::Expiries;
 use self::returning::GivenUp;
+pub use self::run_backup::{
+    DamagedRuns, ExportedRuns, RestoredRuns, RunRestoreStep, SkippedRuns, assumed_runs,
+};
 use self::run_index::Entry;
 pub(super) use self::run_pages::MAX_LISTED_TASKS;
 pub use self::run_pages::RunFilter;
@@ -172,7 +176,7 @@ pub struct Scheduler {
     /// The highest ID of a webhook notification that was delivered or abandoned.
     last_notification: u64,
     watched: Watched,
-    pending_pauses: PendingPauses,
+    pending_restore: PendingRestore,
     absence_clock: AbsenceClock,
     task_review: TaskReview,
     held_schedules: HeldSchedules,
@@ -207,6 +211,7 @@ impl Scheduler {
         scheduler.set_jobs(jobs, revision, now);
         scheduler.remove_deleted(gone);
         scheduler.queues.restore_health(&scheduler.model.state, &scheduler.model.jobs);
+        scheduler.resume_bursts();
         scheduler.begin_review();
         scheduler
     }
@@ -223,6 +228,7 @@ impl Scheduler {
         scheduler.model.graphs = Graphs::new(&scheduler.model.jobs);
         scheduler.requeue_waiting();
         scheduler.queues.restore_health(&scheduler.model.state, &scheduler.model.jobs);
+        scheduler.resume_bursts();
         scheduler.begin_review();
         scheduler
     }
@@ -236,7 +242,7 @@ impl Scheduler {
 
     fn without_jobs(state: State, now: Timestamp) -> Self {
         let mut unconfirmed: HashMap<WorkerId, Vec<RunId>> = HashMap::new();
-        for (id, run) in state.runs().filter(|(_, run)| run.phase == Phase::Running) {
+        for (id, run) in state.unpacked_runs().filter(|(_, run)| run.phase == Phase::Running) {
             unconfirmed.entry(run.worker()).or_default().push(id);
         }
 
@@ -271,7 +277,7 @@ impl Scheduler {
             memory_limits: Default::default(),
             last_notification: 0,
             watched: Watched::default(),
-            pending_pauses: PendingPauses::default(),
+            pending_restore: PendingRestore::default(),
             absence_clock: AbsenceClock::new(now),
             task_review: TaskReview::default(),
             held_schedules: HeldSchedules::default(),
@@ -563,7 +569,7 @@ impl Scheduler {
                 let Some(run) = self.model.state.run(id) else { continue };
                 let steps = run.shape().filter(|_| run.open).into_iter().flat_map(|it| &it.steps);
                 names.extend(steps.skip(1).map(|step| step.job.clone()));
-                let stays = is_absent && absent::keeps_run(&self.model.state, id, run);
+                let stays = is_absent && absent::keeps_run(&self.model.state, id, &run);
 
                 if let (Phase::Running, Some(token)) = (run.phase, run.token) {
                     self.effects.push(Effect::Stop(run.worker(), token));
@@ -571,8 +577,8 @@ impl Scheduler {
                     let change = match stays {
                         // The result of an attempt that this scheduler knows still counts.
                         true if self.attempts.get(token).is_some() => None,
-                        true => Some(absent::interrupt_task(id, run, self.clock)),
-                        false => pipelines::interrupt_step(&self.model.state, run),
+                        true => Some(absent::interrupt_task(id, &run, self.clock)),
+                        false => pipelines::interrupt_step(&self.model.state, &run),
                     };
                     self.record_some(change);
                 }

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use documents::resources::listed::masked_variables;
-use documents::schedule::{ConcurrencyPolicy, Dropped, JobSpec, MissedRuns, Variables};
+use documents::schedule::{Action, ConcurrencyPolicy, Dropped, JobSpec, MissedRuns, Variables};
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +25,14 @@ pub(super) const SET_BACK: SignedDuration = SignedDuration::from_secs(60);
 pub(crate) const NO_SCHEDULER: &str = "no node schedules jobs just now";
 /// The reason given when no worker can run commands.
 pub(super) const NO_WORKER: &str = "no node runs commands: start one with --worker (`corelane serve --worker`), or add a `corelane worker`";
+
+/// The reason given when no worker can run jobs of this kind.
+pub(super) fn no_worker_for(spec: &JobSpec) -> &'static str {
+    match spec.action {
+        Action::Command(_) => NO_WORKER,
+        Action::Http(_) => "no node that sends requests has connected yet",
+    }
+}
 
 /// The status of a job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -160,10 +168,11 @@ impl Scheduler {
     pub fn run_list(&self, job: Option<&str>) -> Vec<RunStatus> {
         let job = job.map(|job| job.strip_prefix("default/").unwrap_or(job));
         let mut runs: Vec<RunStatus> = match job {
-            None => self.model.state.runs().map(|(id, run)| self.run_status(id, run)).collect(),
+            None => self.model.state.runs().map(|(id, run)| self.run_status(id, &run)).collect(),
             Some(job) => {
                 let runs = self.model.state.runs_of(job).all();
-                runs.filter_map(|id| Some(self.run_status(id, self.model.state.run(id)?))).collect()
+                runs.filter_map(|id| Some(self.run_status(id, self.model.state.run(id)?.as_ref())))
+                    .collect()
             }
         };
         let tasks = self
@@ -225,10 +234,10 @@ impl Scheduler {
         };
         let last = runs.all().max().and_then(|id| Some((id, self.model.state.run(id)?)));
         let mut last_items = BTreeMap::new();
-        if let Some((id, run)) = last.filter(|(_, run)| run.part.is_some()) {
+        if let Some((id, run)) = last.as_ref().filter(|(_, run)| run.part.is_some()) {
             let all = runs.all().filter_map(|other| Some((other, self.model.state.run(other)?)));
-            for (_, item) in all.filter(|(other, it)| it.batch(*other) == run.batch(id)) {
-                *last_items.entry(state_name(item)).or_default() += 1;
+            for (_, item) in all.filter(|(other, it)| it.batch(*other) == run.batch(*id)) {
+                *last_items.entry(state_name(&item)).or_default() += 1;
             }
         }
         Some(JobStatus {
@@ -239,7 +248,7 @@ impl Scheduler {
             state: state.into(),
             next: next.filter(|_| state == "Scheduled").map(|at| at.to_string()),
             active: runs.active.len() + self.tasks_behind_head(name),
-            last: last.map(|(id, run)| self.run_status(id, run)),
+            last: last.map(|(id, run)| self.run_status(id, &run)),
             last_items,
             reason: self.reason(spec, &job).or_else(|| describe_backfill(&self.model, &spec.name)),
             parameters: masked_variables(&spec.parameters),
@@ -252,15 +261,15 @@ impl Scheduler {
         })
     }
 
-    fn no_worker_reason(&self) -> &'static str {
-        if self.is_copy { NO_SCHEDULER } else { NO_WORKER }
+    fn no_worker_reason(&self, spec: &JobSpec) -> &'static str {
+        if self.is_copy { NO_SCHEDULER } else { no_worker_for(spec) }
     }
 
     /// Explains why the job's runs do not start, or why the latest one was dropped.
     pub(super) fn reason(&self, spec: &JobSpec, job: &JobRecord) -> Option<String> {
         let (name, runs) = (&spec.name, self.model.state.runs_of(&spec.name));
         if !self.workers.can(kind(spec)) {
-            return Some(self.no_worker_reason().into());
+            return Some(self.no_worker_reason(spec).into());
         }
         if job.paused {
             return Some(format!("paused; `corelane job resume {name}` continues it"));
@@ -272,7 +281,7 @@ impl Scheduler {
         let mut waiting = waiting.filter(|(_, run)| matches!(run.phase, Phase::Waiting(_)));
         if let Some((id, run)) = waiting.next() {
             let later = match spec.policy.missed {
-                _ if !self.held.contains(name) || run.cause != Cause::Schedule || !is_new(run) => {
+                _ if !self.held.contains(name) || run.cause != Cause::Schedule || !is_new(&run) => {
                     ""
                 }
                 MissedRuns::All => "; those due since start after it (missedRuns: all)",
@@ -280,7 +289,7 @@ impl Scheduler {
                     "; once there is a place, only the latest due run starts (missedRuns)"
                 }
             };
-            return Some(format!("run {} waits: {}{later}", id.0, self.waiting_reason(id, run)));
+            return Some(format!("run {} waits: {}{later}", id.0, self.waiting_reason(id, &run)));
         }
         if let Some(active) = runs.active.first().filter(|_| self.held.contains(name)) {
             let reason = "is active (concurrencyPolicy: Forbid)";
@@ -308,6 +317,12 @@ impl Scheduler {
         let dropped = job.dropped.filter(|dropped| latest.is_none_or(|run| run < dropped.at))?;
         let at = whole_seconds(dropped.at);
         Some(match dropped.reason {
+            // A restore stores this reason too, since earlier releases know no other one.
+            Dropped::TooLate if spec.policy.longest_wait().is_none() => {
+                format!(
+                    "runs due before {at} were left out, as by a restore; `job backfill` starts them"
+                )
+            }
             Dropped::TooLate => format!(
                 "runs due before {at} were left out: it was too late for them (missedRuns, \
                  startingDeadlineSeconds)"
@@ -351,7 +366,7 @@ impl Scheduler {
             return reason;
         }
         if !self.workers.can(kind(spec)) {
-            return self.no_worker_reason().into();
+            return self.no_worker_reason(spec).into();
         }
         match run.phase {
             Phase::Waiting(at) if at > self.clock && spec.check_interval().is_some() => {
@@ -362,7 +377,8 @@ impl Scheduler {
             }
             Phase::Waiting(at) if at > self.clock && run.failures > 0 => {
                 let at = whole_seconds(at);
-                format!("try {} comes at {at}: {}", run.failures + 1, run.detail)
+                let attempt = run.tries.map_or(0, |tries| tries.count) + 1;
+                format!("try {attempt} comes at {at}: {}", run.detail)
             }
             Phase::Waiting(at) if at > self.clock && run.task.is_some() => {
                 format!("it is due at {}", whole_seconds(at))

@@ -76,6 +76,7 @@ impl Scheduler {
             self.record(Change::Task(TaskChange::Repeat(job.clone(), runs.into(), now)));
         }
         self.release_queue(&job);
+        self.queues.end_overload(&job);
         self.queues.resume(&job, now);
         Ok(runs)
     }
@@ -188,19 +189,29 @@ impl Scheduler {
         let Some(known) = self.model.known(&run.job) else { return Verdict::Ordinary };
 
         let start = run.tries.map_or(now, |tries| tries.latest);
+        let token = run.token;
         let running = self.model.index.running_count(&run.job);
 
-        let mut losses = lost_attempts(run);
+        let mut losses = lost_attempts(&run);
         if ending == Ending::Unknown && known.spec.queue != QueuePolicy::default() {
-            let counted = Run { losses: run.losses.saturating_add(1), ..run.clone() };
+            let counted = Run { losses: run.losses.saturating_add(1), ..run.into_owned() };
             losses = counted.losses.into();
             self.record(Change::Run(id, counted.into()));
         }
 
         let status = self.reported.as_ref().and_then(|reported| reported.status);
         let retry_after = self.reported.as_ref().and_then(|reported| reported.retry_after);
-        let end =
-            AttemptEnd { run: id, ending, cause, status, retry_after, losses, start, running };
+        let end = AttemptEnd {
+            run: id,
+            token,
+            ending,
+            cause,
+            status,
+            retry_after,
+            losses,
+            start,
+            running,
+        };
         let verdict = self.queues.judge(&known.spec, &end, now);
         if ending != Ending::Succeeded {
             self.set_demoted(id, matches!(verdict, Verdict::Throttled(_)));
@@ -224,7 +235,7 @@ impl Scheduler {
         let task = state.tasks().of(&run.job).and_then(|tasks| tasks.details(id));
 
         if task.is_some_and(|task| task.priority > 0) {
-            self.record(Change::Run(id, Run { is_demoted, ..run.clone() }.into()));
+            self.record(Change::Run(id, Run { is_demoted, ..run.into_owned() }.into()));
         }
     }
 
