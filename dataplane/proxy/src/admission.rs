@@ -55,7 +55,6 @@ impl HttpProxy {
         (listener, number): (Listener, u16),
     ) -> bool {
         self.stats.accepted.add(1);
-        self.batching.record_connection();
         let address = origin.map(|origin| origin.client).or_else(|| socket.peer_address());
         let opened = address.and_then(|address| Some((address, cx.accept(socket, listener).ok()?)));
         let Some((address, key)) = opened else {

@@ -1,8 +1,8 @@
-//! Decides when a busy shard briefly waits for more events, to handle them in one iteration.
+//! Decides when a busy shard briefly waits for more events, to fill its sends to HTTP/2 backends.
 //!
-//! A shard that is faster than its peers wakes up for each single request, with cold caches, and
-//! pays one send for each HTTP/2 frame. Like a network card that coalesces interrupts, it waits for
-//! several instead. The delay is a small part of the time that the backends take anyway.
+//! The requests of one turn share a send to such a backend, so a shard that wakes up for each single
+//! request pays a send for each. HTTP/1 and TCP need a send for each request anyway, and never cause
+//! a wait. The delay is a small part of the time that the backends take.
 
 use base::time::Nanos;
 use driver::Gather;
@@ -14,14 +14,10 @@ const MAX_DELAY: Nanos = Nanos(100_000);
 const RESPONSE_TIME_DIVISOR: u64 = 8;
 /// Cap on each response time sample, so that a few slow requests cannot delay many fast ones.
 const MAX_SAMPLE: Nanos = Nanos(2 * Nanos::MILLISECOND.0);
-/// Minimum number of backend responses and new connections expected during a delay. With fewer, it
-/// would save nothing.
+/// Minimum number of HTTP/2 responses expected during a delay. With fewer, it would save nothing.
 const MIN_RESPONSES_PER_DELAY: u64 = 2;
-/// Number of events that end the delay early with HTTP/2 backends, whose requests share one send.
-const SHARED_SEND_BATCH: usize = 128;
-/// Number of events that end the delay early with other backends. It is small, so that a saturated
-/// shard finds them at once and never waits.
-const WAKE_UP_BATCH: usize = 16;
+/// Number of events that end the delay early.
+const MAX_EVENTS: usize = 128;
 
 /// Recent backend response statistics of one proxy on a shard, and the delay derived from them.
 #[derive(Debug, Default)]
@@ -35,8 +31,8 @@ pub struct Batching {
 #[derive(Clone, Copy, Debug)]
 struct Limits {
     delay: Nanos,
-    /// The batch size, if the proxy had enough responses to gain from waiting.
-    events: Option<usize>,
+    /// Whether the proxy had enough HTTP/2 responses to gain from waiting.
+    saves_sends: bool,
 }
 
 #[derive(Debug, Default)]
@@ -45,7 +41,6 @@ struct Period {
     responses: u64,
     http2_responses: u64,
     total_response_ns: u64,
-    connections: u64,
 }
 
 impl Batching {
@@ -55,12 +50,6 @@ impl Batching {
         self.period.responses += 1;
         self.period.http2_responses += u64::from(is_http2);
         self.period.total_response_ns += duration.min(MAX_SAMPLE).0;
-    }
-
-    /// Records a new client connection, whose start and end wake the shard as often as a request does.
-    #[inline]
-    pub(super) fn record_connection(&mut self) {
-        self.period.connections += 1;
     }
 
     /// Ends the measurement period if it is over.
@@ -80,10 +69,14 @@ impl Batching {
 #[inline]
 pub fn gather(mut proxies: [&mut Batching; 2], now: Nanos, last_command: Nanos) -> Option<Gather> {
     proxies.iter_mut().for_each(|proxy| proxy.advance(now));
+
     let limits = || proxies.iter().filter_map(|proxy| proxy.limits);
-    let events = limits().filter_map(|limits| limits.events).max()?;
+    if !limits().any(|limits| limits.saves_sends) {
+        return None;
+    }
+
     let delay = limits().map(|limits| limits.delay).min()?;
-    (last_command.after(PERIOD) <= now).then_some(Gather { delay, events })
+    (last_command.after(PERIOD) <= now).then_some(Gather { delay, events: MAX_EVENTS })
 }
 
 impl Period {
@@ -91,15 +84,9 @@ impl Period {
     fn limits(&self, end: Nanos) -> Option<Limits> {
         let mean = self.total_response_ns.checked_div(self.responses)?;
         let delay = Nanos(mean / RESPONSE_TIME_DIVISOR).min(MAX_DELAY);
-        let are_enough = |responses: u64| {
-            responses * delay.0 / end.since(self.start).0 >= MIN_RESPONSES_PER_DELAY
-        };
-        let events =
-            if are_enough(self.http2_responses) { SHARED_SEND_BATCH } else { WAKE_UP_BATCH };
-        Some(Limits {
-            delay,
-            events: are_enough(self.responses + self.connections).then_some(events),
-        })
+        let responses_per_delay = self.http2_responses * delay.0 / end.since(self.start).0;
+
+        Some(Limits { delay, saves_sends: responses_per_delay >= MIN_RESPONSES_PER_DELAY })
     }
 }
 
@@ -124,23 +111,26 @@ mod tests {
     #[test]
     fn only_many_concurrent_requests_are_delayed() {
         let alone = |proxy| after([proxy, Batching::default()], Nanos(0));
-        assert_eq!(alone(proxy(1_000, 1_200, true)), Some((100, SHARED_SEND_BATCH)));
-        assert_eq!(alone(proxy(1_000, 400, false)), Some((50, WAKE_UP_BATCH)));
+        assert_eq!(alone(proxy(1_000, 1_200, true)), Some((100, MAX_EVENTS)));
+        assert_eq!(alone(proxy(1_000, 400, true)), Some((50, MAX_EVENTS)));
         assert_eq!(alone(proxy(1_000, 80, true)), None, "8 requests at a time");
         assert_eq!(alone(proxy(100, 50_000, true)), None, "10,000 requests a second");
     }
 
     #[test]
-    fn new_connections_count_like_responses() {
-        let mut batching = proxy(100, 50_000, false);
-        (0..100).for_each(|_| batching.record_connection());
-        assert_eq!(after([batching, Batching::default()], Nanos(0)), Some((100, WAKE_UP_BATCH)));
+    fn http1_and_tcp_cause_no_delay() {
+        let busy = || proxy(10_000, 1_200, false);
+        assert_eq!(after([busy(), busy()], Nanos(0)), None);
+
+        let mut mixed = busy();
+        mixed.note_response(Nanos::MILLISECOND, true);
+        assert_eq!(after([mixed, busy()], Nanos(0)), None, "a single HTTP/2 response");
     }
 
     #[test]
     fn faster_traffic_of_the_shard_limits_the_delay() {
-        let busy = || proxy(1_000, 1_200, false);
-        assert_eq!(after([busy(), proxy(1, 40, false)], Nanos(0)), Some((5, WAKE_UP_BATCH)));
+        let busy = || proxy(1_000, 1_200, true);
+        assert_eq!(after([busy(), proxy(1, 40, false)], Nanos(0)), Some((5, MAX_EVENTS)));
         assert_eq!(after([busy(), Batching::default()], Nanos(1)), None, "a cache command");
     }
 }
