@@ -200,7 +200,8 @@ fn borrows_in_time(driver: &str) -> bool {
     let node = proxy_on(driver, 2, &[behind.addr]);
     // The shards get new clients in rotation.
     let mut clients: Vec<HttpClient> = (0..4).map(|_| HttpClient::connect(node.http[0])).collect();
-    for round in 0..20 {
+    // Ten requests for each shard, which may borrow that often in a second.
+    for round in 0..5 {
         for web in &mut clients {
             assert_eq!(web.get("/bytes/100").status, 200, "round {round}");
         }
@@ -208,6 +209,27 @@ fn borrows_in_time(driver: &str) -> bool {
     let late = counter(&node, "corelane_http_late_loans_total", &[]);
     assert_eq!(behind.accepted(), 1 + late, "one request at a time needs one connection");
     counter(&node, "corelane_http_borrowed_connections_total", &[]) > late
+}
+
+#[test]
+#[ignore = "ci: slow"]
+fn frequent_requests_stop_borrowing() {
+    const SHARDS: u16 = 4;
+    let behind = Upstream::start();
+    let node = proxy_on("epoll", SHARDS, &[behind.addr]);
+    let mut clients: Vec<_> = (0..SHARDS).map(|_| HttpClient::connect(node.http[0])).collect();
+    let borrowed = || counter(&node, "corelane_http_borrowed_connections_total", &[]);
+
+    eventually("each shard has its own connection", Duration::from_secs(60), || {
+        let before = borrowed();
+        for _ in 0..20 {
+            for web in &mut clients {
+                assert_eq!(web.get("/bytes/100").status, 200);
+            }
+        }
+
+        borrowed() == before
+    });
 }
 
 on_each_driver!(

@@ -1,7 +1,7 @@
 //! Chooses the shard from which an idle backend connection is borrowed, or decides to dial.
 //!
-//! A loan costs both shards a message and several system calls. It saves a connection if the load
-//! is light, but under load it only moves the shortage to the lender.
+//! A loan costs both shards a message and several system calls, so only rare requests borrow. Loans
+//! keep their connections few, which matters to backends on which an idle one holds a worker.
 
 #![forbid(unsafe_code)]
 
@@ -10,17 +10,15 @@ use base::time::Nanos;
 
 use super::share::IdleCount;
 
-/// Number of loans within [`WINDOW`] after which a busy shard opens one more connection.
-const MAX_LOANS: u32 = 16;
-const WINDOW: Nanos = Nanos(10 * Nanos::MILLISECOND.0);
+/// Number of loans for one endpoint within [`WINDOW`] after which a shard opens its own connection.
+const MAX_LOANS: u32 = 10;
+const WINDOW: Nanos = Nanos::SECOND;
 
-/// One shard's recent loans.
+/// One shard's search for lenders.
 #[derive(Debug, Default)]
 pub(super) struct Lenders {
     /// Offset of the next search from this shard, so that no shard becomes the lender of all.
     rotation: usize,
-    window_end: Nanos,
-    loans: u32,
 }
 
 impl Lenders {
@@ -34,9 +32,18 @@ impl Lenders {
         let mut shards = distances.map(|distance| (me + 1 + distance) % idle.len());
         shards.find(|shard| idle[*shard].any()).map(|shard| ShardId(shard as u16))
     }
+}
 
+/// The connections to one endpoint that a shard has recently borrowed.
+#[derive(Debug, Default)]
+pub(super) struct RecentLoans {
+    window_end: Nanos,
+    loans: u32,
+}
+
+impl RecentLoans {
     /// Counts a loan. Returns `false` if loans are so frequent that the shard should dial instead.
-    pub(super) fn admit_loan(&mut self, now: Nanos) -> bool {
+    pub(super) fn admit(&mut self, now: Nanos) -> bool {
         if now >= self.window_end {
             self.window_end = now.after(WINDOW);
             self.loans = 0;
@@ -88,12 +95,13 @@ mod tests {
 
     #[test]
     fn only_frequent_loans_lead_to_a_dial() {
-        let dials = |interval: u64| {
-            let mut lenders = Lenders::default();
-            (0..170_u64).filter(|loan| !lenders.admit_loan(Nanos(loan * interval))).count()
+        let dials = |interval_ms: u64| {
+            let mut loans = RecentLoans::default();
+            let times = (0..110).map(|loan| Nanos(loan * interval_ms * Nanos::MILLISECOND.0));
+            times.filter(|now| !loans.admit(*now)).count()
         };
 
-        assert_eq!(dials(Nanos::MILLISECOND.0), 0);
-        assert_eq!(dials(1_000), 10);
+        assert_eq!(dials(100), 0, "ten loans a second");
+        assert_eq!(dials(1), 10, "each eleventh");
     }
 }

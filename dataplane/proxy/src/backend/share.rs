@@ -186,12 +186,8 @@ impl Backends {
             return None;
         }
 
-        let lenders = &mut self.shares.lenders;
-        let lender = lenders.find(&served.find(target)?.shared.idle, me)?;
-
-        // One request at a time needs only one connection, however often that moves.
-        let is_alone = self.pool.load(target.slot) == 0;
-        (is_alone || lenders.admit_loan(now)).then_some(lender)
+        let lender = self.shares.lenders.find(&served.find(target)?.shared.idle, me)?;
+        self.pool.admit_loan(target.slot, now).then_some(lender)
     }
 }
 

@@ -14,6 +14,7 @@ use driver::ConnKey;
 use host_info::descriptors::is_scarce;
 use routing::balance::{ErrorStreak, ResponseTimeEstimate};
 
+use super::lenders::RecentLoans;
 use crate::active_config::EndpointState;
 
 /// Idle connections to one endpoint that are kept for the whole idle timeout.
@@ -35,6 +36,7 @@ struct Entry {
     /// Moving average of the response time, for peak EWMA balancing.
     time: ResponseTimeEstimate,
     errors: ErrorStreak,
+    loans: RecentLoans,
     /// The endpoint's node-wide state, and the shard whose idle connection counter in it this pool
     /// updates. Holding the state keeps the endpoint's number from being reassigned.
     held: Option<(Arc<EndpointState>, Option<ShardId>)>,
@@ -161,6 +163,12 @@ impl UpstreamPool {
     pub(crate) fn oldest_usable(&self, slot: u32, now: Nanos) -> Option<ConnKey> {
         let entry = self.entries.get(slot as usize)?;
         entry.idle.iter().find(|(_, since)| entry.is_usable(*since, now)).map(|(key, _)| *key)
+    }
+
+    /// Counts a connection to an endpoint as borrowed. Returns `false` if the shard should dial
+    /// instead.
+    pub(crate) fn admit_loan(&mut self, slot: u32, now: Nanos) -> bool {
+        self.entry(slot).loans.admit(now)
     }
 
     /// Whether an endpoint has an idle connection.
