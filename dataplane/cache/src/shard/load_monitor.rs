@@ -51,6 +51,8 @@ pub(super) struct LoadMonitor {
     moves: u64,
     /// The time until which moving connections postpone the judgement of a trial.
     settles_until: Nanos,
+    /// Whether the key shards were frozen when the current turn began.
+    is_frozen: bool,
 }
 
 /// The moving average of the first shard's turns.
@@ -86,6 +88,7 @@ impl LoadMonitor {
             turns: TurnTime { began: now, average: Nanos(0) },
             moves: 0,
             settles_until: Nanos(0),
+            is_frozen: false,
         };
         if is_first {
             monitor.place_connections(node);
@@ -102,6 +105,11 @@ impl LoadMonitor {
         }
         let now = cx.now.mono;
         self.turns.began = now;
+        // A replica pins its key shards whenever it applies changes, but releases them on request.
+        self.is_frozen = match cx.is_replica() {
+            true => cx.shard.persistence.is_busy(),
+            false => cx.are_key_shards_frozen(),
+        };
         // Cleared at most once in a window, since each command on a cluster port reads the flag.
         let in_use = &cx.rebalance().are_ports_in_use;
         if now.after(PORT_LINGER) >= self.spread_until.after(WINDOW)
@@ -150,10 +158,13 @@ impl LoadMonitor {
             } else if self.is_window_over(node, now) {
                 let mut load = self.window.finish(node, now);
                 load.idle = self.measure_idle_cores(load, driver, now);
+                load.is_frozen = self.is_frozen;
                 // A trial cannot be judged before its keys have moved.
                 if self.change.is_none() || self.scaler.harmful_rate().is_none() {
                     self.scaler.observe(load, now);
                     self.settles_until = now.after(MAX_SETTLING);
+                } else if load.is_frozen {
+                    self.scaler.postpone_key_trial();
                 }
                 // Keys that were spread for cluster ports stay so while other clients need the cores.
                 if now < self.spread_until && load.needs_several_cores() {

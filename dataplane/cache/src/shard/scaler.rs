@@ -1,7 +1,8 @@
 //! Decides how many shards own keys and serve Redis connections. It does no I/O and reads no clock.
 //!
 //! A saturated shard starts a trial with more shards. They do not help if the clients are the bottleneck
-//! or the commands lock many keys, so a trial is undone unless the throughput rises, and stays up.
+//! or the commands lock many keys, so a trial is kept only if it ends the saturation or raises the
+//! throughput. A level that the load no longer needs is given up after a minute.
 //! While a search is under way, windows are short, and a trial with a clear gain is followed by the next.
 
 #![forbid(unsafe_code)]
@@ -19,8 +20,12 @@ const LIGHT: f64 = 0.6;
 /// Minimum Redis commands per second for scaling up. Below this rate, a saturated shard must be
 /// busy with other work, such as the proxy.
 const MIN_RATE: f64 = 10.0;
-/// The factor by which a trial with more shards must raise the throughput to be kept.
+/// The factor by which a trial that leaves a shard saturated must raise the throughput to be kept.
 const MIN_GAIN: f64 = 1.1;
+/// The fraction of the previous throughput from which a trial that ends the saturation is kept.
+const MIN_RELIEVED_RATE: f64 = 0.95;
+/// How long a level stays after the load last needed it, so that the next burst finds it in place.
+const LINGER: Nanos = Nanos(60 * Nanos::SECOND.0);
 /// The factor of a gain that needs no second window before the next trial.
 const CLEAR_GAIN: f64 = 1.3;
 /// Number of connection shards from which a gain of the next level shows that a workload scales.
@@ -61,6 +66,8 @@ pub(super) struct Load {
     pub(super) serial: f64,
     /// Idle capacity of the machine, in cores. Measured only while a shard is saturated.
     pub(super) idle: Option<f64>,
+    /// Whether work such as a snapshot keeps the keys on their shards. Connections can still move.
+    pub(super) is_frozen: bool,
 }
 
 impl Load {
@@ -111,9 +118,29 @@ struct Expansion {
     previous: Level,
     /// Commands per second that the node reached at saturation before this scale-up.
     previous_rate: f64,
-    /// CPU seconds per command when the scale-up proved to raise the throughput; `None` until then.
+    /// CPU seconds per command when the scale-up proved to help; `None` until then.
     cost: Option<f64>,
     misses: u8,
+    /// When the load was last too high for the previous level.
+    needed_at: Nanos,
+}
+
+impl Expansion {
+    /// Whether `load` would be more than light on the previous level. The rate alone does not tell:
+    /// a burst of slow commands leaves a `previous_rate` that ordinary traffic never falls below.
+    fn is_needed_for(&self, load: Load) -> bool {
+        let has_high_rate = load.rate >= LIGHT * self.previous_rate;
+        let has_high_cpu_use = load.total >= LIGHT * f64::from(self.previous.key_shards);
+
+        load.is_saturated() || has_high_rate && has_high_cpu_use
+    }
+
+    /// Whether the scale-up has ended the saturation. Traffic that arrives at its own pace gains
+    /// nothing else, since its rate does not rise with a faster server.
+    fn relieves(&self, load: Load) -> bool {
+        let keeps_rate = self.cost.is_some() || load.rate >= self.previous_rate * MIN_RELIEVED_RATE;
+        load.busiest < SATURATED && keeps_rate
+    }
 }
 
 /// Decides how many shards own keys and serve Redis connections (the node's [`Level`]), based on
@@ -136,6 +163,8 @@ pub(super) struct Scaler {
     waiting_since: Option<Nanos>,
     /// Whether the workload has changed, so that the level falls until a trial has a gain again.
     is_reviewing: bool,
+    /// Whether a trial with more key shards was due while the keys were frozen.
+    has_postponed_keys: bool,
 }
 
 impl Scaler {
@@ -151,6 +180,7 @@ impl Scaler {
             retry_delay: MIN_RETRY_DELAY,
             waiting_since: None,
             is_reviewing: false,
+            has_postponed_keys: false,
         }
     }
 
@@ -194,27 +224,63 @@ impl Scaler {
         } else if !self.keeps_last_expansion(load, now) {
             return;
         }
+
+        self.undo_needless_expansions(load, now);
+        if self.has_postponed_keys && !load.is_frozen {
+            self.has_postponed_keys = false;
+            self.restart_trials(now);
+        }
+
         if load.busiest < LIGHT {
-            (self.next_trial, self.retry_delay) = (now, MIN_RETRY_DELAY);
-            (self.trial, self.failures, self.waiting_since) = (0, 0, None);
-            self.undo_while(|it| {
-                load.rate < it.previous_rate
-                    && load.total < LIGHT * f64::from(it.previous.connection_shards)
-            });
+            self.restart_trials(now);
+            self.retry_delay = MIN_RETRY_DELAY;
+            self.waiting_since = None;
         } else if load.is_saturated() && now >= self.next_trial {
             match previous_rate.filter(|_| self.may_take_a_core(load, now)) {
-                Some(rate) => self.expand(load.rate.max(rate), load.serial <= MAX_SERIAL, now),
+                Some(rate) => self.expand(load.rate.max(rate), load, now),
                 None => self.saturated_rate = Some(load.rate),
             }
         }
         self.is_reviewing &= self.harmful_rate().is_some();
     }
 
-    /// Returns whether the last scale-up is kept, and undoes it if it has not raised throughput
-    /// enough.
+    /// Withdraws a trial whose keys were frozen before they could move, so that the connections can
+    /// spread meanwhile.
+    pub(super) fn postpone_key_trial(&mut self) {
+        let trial = self.expansions.last().filter(|last| last.cost.is_none());
+        if trial.is_some_and(|it| it.previous.key_shards != self.level.key_shards) {
+            self.undo();
+            self.has_postponed_keys = true;
+        }
+    }
+
+    fn undo_needless_expansions(&mut self, load: Load, now: Nanos) {
+        for expansion in self.expansions.iter_mut().filter(|it| it.is_needed_for(load)) {
+            expansion.needed_at = now;
+        }
+
+        self.undo_while(|it| now.since(it.needed_at) >= LINGER);
+    }
+
+    /// Makes the first scale-up strategy due.
+    fn restart_trials(&mut self, now: Nanos) {
+        self.trial = 0;
+        self.failures = 0;
+        self.next_trial = now;
+    }
+
+    /// Returns whether the last scale-up is kept. Undoes it if it has neither ended the saturation
+    /// nor raised the throughput enough.
     fn keeps_last_expansion(&mut self, load: Load, now: Nanos) -> bool {
         let Some(last) = self.expansions.last_mut() else { return true };
-        let (has_gain, cost) = (load.rate > last.previous_rate * MIN_GAIN, load.total / load.rate);
+
+        // Shards that wait for the locks of all slots only look relieved.
+        let waits_for_locks =
+            load.serial > MAX_SERIAL && self.level.key_shards > self.bounds.min.key_shards;
+        let is_relieved = last.relieves(load) && !waits_for_locks;
+        let has_gain = is_relieved || load.rate > last.previous_rate * MIN_GAIN;
+        let cost = load.total / load.rate;
+
         let Some(known_cost) = last.cost.or(has_gain.then_some(cost)) else {
             self.undo();
             if self.is_reviewing {
@@ -228,7 +294,7 @@ impl Scaler {
             (self.failures, self.is_reviewing) = (0, false);
         }
         let is_same_workload = (cost / known_cost).max(known_cost / cost) < WORKLOAD_CHANGE;
-        last.misses = if has_gain && is_same_workload { 0 } else { last.misses + 1 };
+        last.misses = if is_relieved || has_gain && is_same_workload { 0 } else { last.misses + 1 };
         if last.misses < MAX_MISSES {
             return true;
         }
@@ -256,8 +322,8 @@ impl Scaler {
             expansion.previous_rate /= factor;
             (expansion.cost, expansion.misses) = (expansion.cost.map(|cost| cost * factor), 0);
         }
-        (self.trial, self.failures) = (0, 0);
-        (self.next_trial, self.retry_delay) = (now, MIN_RETRY_DELAY);
+        self.restart_trials(now);
+        self.retry_delay = MIN_RETRY_DELAY;
         self.review_lower_level();
     }
 
@@ -296,7 +362,10 @@ impl Scaler {
         }
     }
 
-    fn expand(&mut self, previous_rate: f64, may_spread_keys: bool, now: Nanos) {
+    fn expand(&mut self, previous_rate: f64, load: Load, now: Nanos) {
+        let may_spread_keys = load.serial <= MAX_SERIAL && !load.is_frozen;
+        self.has_postponed_keys |= load.is_frozen;
+
         while now >= self.next_trial {
             let next = self.level_after(TRIALS[self.trial]);
             if next != self.level && (may_spread_keys || next.key_shards == self.level.key_shards) {
@@ -306,6 +375,7 @@ impl Scaler {
                     previous_rate,
                     cost: None,
                     misses: 0,
+                    needed_at: now,
                 });
             }
             self.fail(now);

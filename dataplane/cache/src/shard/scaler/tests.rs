@@ -1,5 +1,7 @@
 //! Tests the scaler, which chooses the number of active shards, against modelled workloads.
 
+mod arrivals;
+
 use super::*;
 
 const MINUTE: usize = 240;
@@ -24,6 +26,7 @@ struct Node {
     now: Nanos,
     serial: f64,
     idle: Option<f64>,
+    is_frozen: bool,
 }
 
 impl Node {
@@ -31,7 +34,8 @@ impl Node {
     fn new(max_key_shards: u16, shards: u16) -> Self {
         let min = Level { key_shards: 1, connection_shards: 1 };
         let max = Level { key_shards: max_key_shards, connection_shards: shards };
-        Self { scaler: Scaler::new(Bounds { min, max }), now: Nanos(0), serial: 0.0, idle: None }
+        let scaler = Scaler::new(Bounds { min, max });
+        Self { scaler, now: Nanos(0), serial: 0.0, idle: None, is_frozen: false }
     }
 
     /// Floods the node for 2 s, in windows of the length that the scaler asks for. Returns the levels.
@@ -55,7 +59,14 @@ impl Node {
             let total = busiest * f64::from(connection_shards);
             self.now = self.now.after(WINDOW);
             self.scaler.observe(
-                Load { rate, busiest, total, serial: self.serial, idle: self.idle },
+                Load {
+                    rate,
+                    busiest,
+                    total,
+                    serial: self.serial,
+                    idle: self.idle,
+                    is_frozen: self.is_frozen,
+                },
                 self.now,
             );
             (self.scaler.level().key_shards, self.scaler.level().connection_shards)
@@ -83,7 +94,9 @@ fn key_shards_follow_the_load_up_and_down() {
     let mut node = Node::new(8, 8);
     assert_eq!(steps(node.run(6, FLOOD, PIPELINES)), [(1, 1), (2, 2), (4, 4), (8, 8)]);
     assert_eq!(steps(node.run(10 * MINUTE, FLOOD, PIPELINES)), [(8, 8)]);
-    assert_eq!(steps(node.run(MINUTE, 300.0, PIPELINES)), [(8, 8), (4, 4)]);
+    assert_eq!(steps(node.run(2 * MINUTE, 300.0, PIPELINES)), [(8, 8)], "four would be busy");
+    assert_eq!(steps(node.run(MINUTE, 200.0, PIPELINES)), [(8, 8), (4, 4)]);
+    assert_eq!(steps(node.run(MINUTE - 1, 10.0, PIPELINES)), [(4, 4)]);
     assert_eq!(node.run(1, 10.0, PIPELINES), [(1, 1)]);
 }
 
@@ -146,7 +159,8 @@ fn idle_connection_shards_do_not_undo_key_shards_that_are_needed() {
         scaler.level().key_shards
     };
     assert_eq!([100.0, 100.0, 200.0, 200.0].map(|rate| observe(rate, 1.0)), [1, 2, 4, 2]);
-    assert_eq!([observe(120.0, 0.55), observe(90.0, 0.4)], [2, 1]);
+    assert!((0..2 * MINUTE).all(|_| observe(120.0, 0.55) == 2));
+    assert_eq!((0..MINUTE).map(|_| observe(50.0, 0.25)).min(), Some(1));
 }
 
 #[test]
@@ -158,9 +172,11 @@ fn only_a_trial_can_end_early() {
 
 #[test]
 fn a_gain_that_does_not_last_is_undone() {
-    let mut node = Node::new(8, 8);
+    let mut node = Node::new(2, 2);
     assert_eq!(steps(node.run(4, 150.0, PIPELINES)), [(1, 1), (2, 2)]);
-    assert_eq!(steps(node.run(MINUTE, 80.0, |_, _| 100.0)), [(2, 2), (1, 1)]);
+
+    let levels = node.run(MAX_MISSES.into(), 150.0, |_, _| 100.0);
+    assert_eq!(steps(levels), [(2, 2), (1, 1)], "saturated at the earlier rate");
 }
 
 #[test]
@@ -203,8 +219,42 @@ fn a_trial_waits_for_an_idle_core_but_not_for_ever() {
     node.idle = Some(0.2);
     assert_eq!(steps(node.run(MINUTE / 4, FLOOD, PIPELINES)), [(1, 1)]);
     assert_eq!(steps(node.run(MINUTE / 2, FLOOD, PIPELINES)), [(1, 1), (2, 2)]);
-    node.run(1, 10.0, PIPELINES);
+    node.run(MINUTE, 10.0, PIPELINES);
     assert_eq!(steps(node.run(MINUTE / 4, FLOOD, PIPELINES)), [(1, 1)], "a new wait begins");
     node.idle = Some(0.9);
     assert_eq!(node.run(1, FLOOD, PIPELINES), [(2, 2)]);
+}
+
+#[test]
+fn connections_spread_while_the_keys_are_frozen() {
+    let mut node = Node::new(4, 4);
+    node.is_frozen = true;
+
+    let levels = node.run(MINUTE, FLOOD, |_, connections| 100.0 * connections);
+
+    assert_eq!(steps(levels), [(1, 1), (1, 2), (1, 4)]);
+}
+
+#[test]
+fn keys_spread_as_soon_as_they_are_no_longer_frozen() {
+    let mut node = Node::new(2, 2);
+    node.is_frozen = true;
+    let levels = node.run(5 * MINUTE, FLOOD, PIPELINES);
+    assert!(levels.iter().all(|level| level.0 == 1));
+
+    node.is_frozen = false;
+    assert_eq!(node.run(3, FLOOD, PIPELINES).last(), Some(&(2, 2)));
+}
+
+#[test]
+fn a_trial_whose_keys_get_frozen_gives_way_to_connections() {
+    let mut node = Node::new(4, 4);
+    assert_eq!(node.run(2, FLOOD, MULTI_KEY), [(1, 1), (2, 2)]);
+
+    node.is_frozen = true;
+    node.scaler.postpone_key_trial();
+    assert_eq!(node.run(2, FLOOD, MULTI_KEY), [(1, 1), (1, 2)]);
+
+    node.scaler.postpone_key_trial();
+    assert_eq!(node.scaler.level().connection_shards, 2, "this trial moves no keys");
 }
