@@ -18,8 +18,8 @@ const TRACKING_TIME: Nanos = Nanos(60 * Nanos::SECOND.0);
 const IDLE_TRACKED_RECORDS: usize = 4;
 
 /// Round trip from which a replica is distant, and the time for which it must stay so. A busy
-/// replica nearby answers some heartbeats in time.
-const DISTANT_ROUND_TRIP: Nanos = Nanos(2 * Nanos::MILLISECOND.0);
+/// replica nearby answers some heartbeats in time. Another availability zone is about 1 ms away.
+const DISTANT_ROUND_TRIP: Nanos = Nanos(Nanos::MILLISECOND.0 / 2);
 const DISTANT_TIME: Nanos = Nanos(500 * Nanos::MILLISECOND.0);
 
 #[derive(Default)]
@@ -73,5 +73,24 @@ impl ReadControl {
             self.demand_until = now.after(DEMAND_INTERVAL);
         }
         now < self.demand_until
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replica_in_another_zone_is_distant() {
+        let is_distant = |round_trip_us: u64| {
+            let mut reads = ReadControl::default();
+            let round_trip = Nanos(round_trip_us * 1_000);
+
+            assert!(!reads.has_distant_replica(Nanos(0), Nanos::SECOND));
+            assert!(!reads.has_distant_replica(round_trip, Nanos::SECOND.after(round_trip)));
+            reads.has_distant_replica(round_trip, Nanos::SECOND.after(DISTANT_TIME))
+        };
+
+        assert_eq!([200, 600, 1_000].map(is_distant), [false, true, true]);
     }
 }
