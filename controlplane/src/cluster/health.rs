@@ -150,6 +150,8 @@ pub struct RecentErrors {
     pub auth_unavailable: u64,
     /// Commands that were rejected with BUSY because of a long script.
     pub script_busy: u64,
+    /// Milliseconds for which writes have waited because the disk was slower than they were.
+    pub disk_wait_ms: u64,
 }
 
 /// The requests of one route, as rates per second.

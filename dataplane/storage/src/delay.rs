@@ -13,6 +13,8 @@ use rustix::time::{ClockId, clock_gettime};
 
 /// How long the duration of a completed operation describes the disk, if no longer one follows.
 const RECENT: Nanos = Nanos(5 * Nanos::SECOND.0);
+/// The longest gap between two checks of the backlog that belong to one pause of the writes.
+const MAX_CHECK_GAP: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
 
 /// A clock that stops while the machine is suspended, as the disk does.
 pub fn clock() -> Nanos {
@@ -85,6 +87,31 @@ impl OperationTimer {
     }
 }
 
+/// Adds up the time for which the backlog has paused writes.
+///
+/// Threads with paused writes check the backlog again and again, so the time between their checks
+/// counts once, however many threads there are.
+#[derive(Debug, Default)]
+pub(super) struct PauseTimer {
+    last_check: AtomicU64,
+    total: AtomicU64,
+}
+
+impl PauseTimer {
+    /// Records that a thread has found the backlog too large.
+    #[cold]
+    pub(super) fn record(&self, now: Nanos) {
+        let gap = now.since(Nanos(self.last_check.fetch_max(now.0, Ordering::Relaxed)));
+        if gap <= MAX_CHECK_GAP {
+            self.total.fetch_add(gap.0, Ordering::Relaxed);
+        }
+    }
+
+    fn total(&self) -> Nanos {
+        Nanos(self.total.load(Ordering::Relaxed))
+    }
+}
+
 /// The timers of one journal.
 #[derive(Debug, Default)]
 pub(super) struct JournalTimers {
@@ -96,6 +123,7 @@ pub(super) struct JournalTimers {
     pub(super) unsynced: Since,
     /// When the oldest batch was appended that the running sync covers.
     pub(super) syncing: Since,
+    pub(super) pauses: PauseTimer,
 }
 
 impl JournalTimers {
@@ -105,7 +133,7 @@ impl JournalTimers {
         let is_writing = has_backlog || write.pending > Nanos(0);
         let unwritten = if is_writing { self.cycle.age(now) } else { Nanos(0) };
         let unsynced = self.unsynced.age(now).max(self.syncing.age(now)).max(unwritten);
-        JournalDelay { unwritten, unsynced, write, sync }
+        JournalDelay { unwritten, unsynced, write, sync, paused: self.pauses.total() }
     }
 }
 
@@ -120,6 +148,8 @@ pub struct JournalDelay {
     pub write: DiskLatency,
     /// The latency of syncs.
     pub sync: DiskLatency,
+    /// The total time for which writes have waited for the disk because of the backlog.
+    pub paused: Nanos,
 }
 
 impl JournalDelay {
@@ -148,6 +178,17 @@ mod tests {
         assert!(delay.is_stalled());
         assert_eq!((delay.unwritten, delay.unsynced), (Nanos(0), seconds(3)));
         assert_eq!(timers.delay(true, seconds(12)).unwritten, seconds(2));
+    }
+
+    #[test]
+    fn pauses_count_once_for_all_threads_and_not_between_them() {
+        let timer = PauseTimer::default();
+
+        for millis in [1_000, 1_010, 1_005, 1_010, 1_020, 5_000, 5_030] {
+            timer.record(Nanos(millis * Nanos::MILLISECOND.0));
+        }
+
+        assert_eq!(timer.total(), Nanos(50 * Nanos::MILLISECOND.0));
     }
 
     #[test]

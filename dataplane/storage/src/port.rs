@@ -212,6 +212,16 @@ impl Shared {
         self.waiting_bytes.load(Ordering::Relaxed).max(self.cached_bytes.load(Ordering::Relaxed))
     }
 
+    /// Whether the backlog exceeds `limit`, in which case the caller pauses its writes.
+    #[inline]
+    fn must_pause(&self, limit: u64) -> bool {
+        let must_pause = self.backlog_bytes() > limit;
+        if must_pause {
+            self.timers.pauses.record(clock());
+        }
+        must_pause
+    }
+
     pub(super) fn delay(&self) -> JournalDelay {
         self.timers.delay(self.waiting_bytes.load(Ordering::Relaxed) > 0, clock())
     }
@@ -430,7 +440,7 @@ impl JournalPort {
     #[inline]
     pub fn is_behind(&self, was_behind: bool) -> bool {
         let limit = if was_behind { MAX_BACKLOG_BYTES / 2 } else { MAX_BACKLOG_BYTES };
-        self.shared.backlog_bytes() > limit
+        self.shared.must_pause(limit)
     }
 
     /// The last journal position assigned on any shard. Once it is durable, so is every change that
@@ -521,7 +531,7 @@ impl JournalCursor {
     /// Whether the journal's backlog is too large, because the local disk cannot keep up with the
     /// primary.
     pub fn is_behind(&self) -> bool {
-        self.shared.backlog_bytes() > MAX_BACKLOG_BYTES
+        self.shared.must_pause(MAX_BACKLOG_BYTES)
     }
 
     /// How far the disk is behind.

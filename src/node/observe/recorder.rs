@@ -48,6 +48,8 @@ pub(super) struct Totals {
     pub(super) refused_connections: u64,
     pub(super) auth_unavailable: u64,
     pub(super) script_busy: u64,
+    /// The time for which writes have waited for the journal's disk.
+    pub(super) disk_wait_ms: u64,
 }
 
 /// A node's recent counter samples, and its statistics for the last hour.
@@ -110,6 +112,7 @@ impl Recorder {
             refused_connections: new.refused_connections.saturating_sub(old.refused_connections),
             auth_unavailable: new.auth_unavailable.saturating_sub(old.auth_unavailable),
             script_busy: new.script_busy.saturating_sub(old.script_busy),
+            disk_wait_ms: new.disk_wait_ms.saturating_sub(old.disk_wait_ms),
         }
     }
 

@@ -152,6 +152,7 @@ impl NodeStatsSource {
     fn sample(&self) -> Sample {
         let mut totals = Totals::default();
         self.shards.iter().for_each(|(shard, _)| add_totals(&mut totals, shard));
+        totals.disk_wait_ms = self.journal.delay().paused.0 / 1_000_000;
 
         let latest = self.recorder().latest().clone();
         let are_route_counts_unchanged = latest.totals.http_responses == totals.http_responses

@@ -74,3 +74,42 @@ fn the_cache_is_not_ready_while_replies_wait_for_a_stalled_disk() {
     assert_eq!(client.reply(), Value::ok());
     eventually("the node is ready", SOON, || readiness(&node) == [200; 3]);
 }
+
+#[test]
+#[ignore = "all: slow"]
+fn status_reports_a_disk_that_limits_the_writes() {
+    let disk = HangingSync::build();
+    let dir = Folder::new();
+    let node = start(&disk, &dir.path("data"), "everysec");
+    let is_reported = || {
+        let status = run_with(node.admin, &["status"], "").out;
+        status.contains("its disk limits the writes") && status.contains("Use a faster disk")
+    };
+    assert!(!is_reported());
+
+    // The problem lasts for ten seconds, which a busy machine can miss.
+    eventually("the slow disk is reported", 3 * SOON, || {
+        overload(&disk, &node);
+        is_reported()
+    });
+
+    eventually("the problem ends", SOON, || !is_reported());
+}
+
+/// Writes more than the journal's backlog may hold, and makes the rest wait for two seconds.
+fn overload(disk: &HangingSync, node: &Node) {
+    disk.hang(0);
+    let mut client = node.client();
+    let writer = std::thread::spawn(move || {
+        let value = "v".repeat(1 << 20);
+        (0..80).all(|_| client.command(&["SET", "key", &value]) == Value::ok())
+    });
+
+    eventually("the writer waits", SOON, || {
+        node.metric("corelane_journal_waiting_connections") > 0.0
+    });
+    std::thread::sleep(Duration::from_secs(2));
+
+    disk.heal(0);
+    assert!(writer.join().expect("the writer"), "each write is acknowledged");
+}

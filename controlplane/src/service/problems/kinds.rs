@@ -82,6 +82,7 @@ kinds! {
     BUDGET_EXHAUSTED "budget_exhausted" Warning: "`corelane status --budgets` shows what holds the resource. Repair or limit that consumer, or give the node more.";
     MEMORY_HIGH "memory_high" Warning: "Delete keys or choose an eviction policy, or raise the limit that is named. `corelane status --budgets` shows what else holds memory.";
     DISK_LOW "disk_low" Warning: "Free disk space or enlarge the volume. Writes fail when it is full.";
+    DISK_SLOW "disk_slow" Warning: "Use a faster disk, write less, or add primaries. A cache that may lose its keys can use `--durability none`.";
     SNAPSHOT_FAILED "snapshot_failed" Warning: "Correct the cause in the node's log, and run `BGSAVE`. Until then the journal grows.";
     BACKEND_DEGRADED "backend_degraded" Warning: "Restart or remove the failing endpoints.";
     CERTIFICATE_EXPIRING "certificate_expiring" Warning: "Renew the certificate. With ACME, the log says why it was not renewed.";

@@ -13,6 +13,8 @@ const HIGH_USE: f64 = 0.9;
 const AMPLE_DISK_BYTES: u64 = 5 << 30;
 /// The same for free inodes.
 const AMPLE_INODES: u64 = 10_000;
+/// The recent wait of writes from which a disk counts as slow. A short burst stays below it.
+const SLOW_DISK_WAIT_MS: u64 = 1_000;
 /// The number of crashes in ten minutes from which a node counts as restarting.
 pub(super) const CRASH_LOOP: u32 = 3;
 /// The remedy for a cache that the node's memory limits, and not `maxmemory`.
@@ -35,7 +37,10 @@ pub(super) fn problems(subject: &str, health: &NodeHealth, now: u64) -> Vec<Prob
         disk.cause.extend(super::budgets::largest_holder(&health.budgets, Budget::DISK));
     }
 
-    problems.extend(health.disk_stall.map(|stall| stall_problem(subject, stall)));
+    problems.extend(match health.disk_stall {
+        Some(stall) => Some(stall_problem(subject, stall)),
+        None => slow_disk_problem(subject, &health.recent),
+    });
     problems.extend(health.hung_turns.iter().map(|turn| hang_problem(subject, turn)));
     problems.extend(error_problems(subject, &health.recent, health.keys_lack_memory));
     problems.extend(super::budgets::problems(subject, health));
@@ -172,6 +177,19 @@ fn stall_problem(subject: &str, stall: DiskStall) -> Problem {
         "its disk is stalled: a {operation} has been blocked for {seconds} s, and {effect}"
     );
     kinds::DISK_STALLED.problem(subject, cause)
+}
+
+fn slow_disk_problem(subject: &str, recent: &RecentErrors) -> Option<Problem> {
+    if recent.disk_wait_ms < SLOW_DISK_WAIT_MS {
+        return None;
+    }
+
+    let waited = (recent.disk_wait_ms / 1_000).min(recent.seconds);
+    let cause = format!(
+        "its disk limits the writes: they waited for {waited} of the last {} s",
+        recent.seconds
+    );
+    Some(kinds::DISK_SLOW.problem(subject, cause))
 }
 
 fn error_problems(subject: &str, recent: &RecentErrors, keys_lack_memory: bool) -> Vec<Problem> {
