@@ -102,7 +102,8 @@ fn overload(disk: &HangingSync, node: &Node) {
     let mut client = node.client();
     let writer = std::thread::spawn(move || {
         let value = "v".repeat(1 << 20);
-        (0..80).all(|_| client.command(&["SET", "key", &value]) == Value::ok())
+        // 64 MiB can be unwritten, and as much again unsynced.
+        (0..140).all(|_| client.command(&["SET", "key", &value]) == Value::ok())
     });
 
     eventually("the writer waits", SOON, || {
