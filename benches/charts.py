@@ -8,7 +8,8 @@
 The comparison comes from the tables that `corelane-bench peers --write` maintains, and from the
 rows of `benches/web_server.py --write`. Both also become tables of benchmarks.md. The latencies
 come from the reports in benches/reports, which --measure replaces only with valid ones. The waits
-beside neighbours are drawn once `benches/neighbours --write` has stored them there.
+beside neighbours are drawn once `benches/neighbours --write` has stored them there, and the added
+latencies once `corelane-bench peers proxy-rates --write` has.
 """
 
 import argparse
@@ -75,6 +76,9 @@ COMMANDS = [
 LOADS = [("backend.txt", "backend alone", GREY), ("proxy.txt", "through Corelane", BLUE)]
 # The servers in the report of the neighbours, and their colours.
 NEIGHBOUR_SERVERS = {"1 shard": BLUE, "4 shards": ORANGE, "nginx and Valkey": GREY}
+
+# The colours of the servers at constant rates, by the start of their names. The first match counts.
+RATE_SERVERS = {"Corelane, --spin": ORANGE, "Corelane": BLUE, "nginx": GREY, "HAProxy": "#c3c9d1"}
 
 
 class Ratio(NamedTuple):
@@ -160,11 +164,20 @@ def summary_table(benchmarks: list[tuple[str, str]]) -> list[str]:
     return [f"| {' | '.join(cells)} |" for cells in [head, ["---"] * len(head), *body]]
 
 
+def rates_summary() -> list[str]:
+    """The link to the chart of the constant rates, or the reason why there is none."""
+    if reason := missing_reason(PEERS.read_text(), "proxy-rates"):
+        return [f"This comparison is {reason}."]
+    table = "../../benches/reports/peers.md#latency-that-a-proxy-adds-at-constant-rates"
+    return [f"[![Median latency that each proxy adds](rates.svg)]({table})"]
+
+
 def benchmarks_page() -> str:
     """benchmarks.md with the stored results in its generated tables."""
     tables = {
         "web server": web_server_table(),
         "proxy": summary_table(PROXY_BENCHMARKS),
+        "constant rates": rates_summary(),
         "cache": summary_table(CACHE_BENCHMARKS),
     }
 
@@ -314,6 +327,40 @@ def latency_chart() -> str:
     return svg(f"Latency by percentile, from the planned send time{caveat}", bottom + 30, parts)
 
 
+def rates_chart() -> str:
+    head, *cells = table_after(PEERS.read_text(), "proxy-rates")
+    loads: dict[str, list[dict[str, str]]] = {}
+    for row in (dict(zip(head, it)) for it in cells):
+        if row["added us"] != "-":
+            loads.setdefault(f"{row['requests/s']}, backend of {row['backend ms']} ms", []).append(row)
+
+    left, right, bar_height = 225, 480, 15
+    # An overloaded proxy adds milliseconds, beside which all other bars would vanish.
+    added = sorted(float(row["added us"]) for rows in loads.values() for row in rows)
+    longest = min(added[-1], 4 * added[len(added) // 2])
+
+    parts = []
+    y = 44
+    for load, rows in loads.items():
+        parts += [line(16, y, WIDTH - 16, y), text(left - 8, y + 18, load, "end")]
+        y += 6
+        for row in rows:
+            micros = float(row["added us"])
+            width = (right - left) * min(max(micros, 0), longest) / longest
+            colour = next(colour for name, colour in RATE_SERVERS.items() if row["server"].startswith(name))
+            ratio = "" if row["ratio to nginx"] == "-" else f", {row['ratio to nginx'].split()[0]} of nginx"
+            parts.append(f"<rect x='{left}' y='{y}' width='{width:.0f}' height='{bar_height - 2}' fill='{colour}'/>")
+            parts.append(text(left + width + 6, y + 11, f"{row['server']}: {micros:,.0f} us{ratio}"))
+            y += bar_height
+        y += 4
+
+    note = "Requests a second, and their share of nginx's highest rate."
+    if longest < added[-1]:
+        note += f" Bars end at {longest:,.0f} us."
+    parts.append(text(16, y + 18, note))
+    return svg("Median latency that a proxy adds at a constant rate", y + 32, parts)
+
+
 def neighbours_chart() -> str:
     rows: dict[str, dict[str, dict[str, float]]] = json.loads(NEIGHBOURS.read_text())
     left, right, top, row_height = 230, WIDTH - 40, 58, 24
@@ -397,6 +444,8 @@ def main() -> None:
         FIRST_STEPS: first_steps(),
         README: readme(),
     }
+    if not missing_reason(PEERS.read_text(), "proxy-rates"):
+        generated[PAGES / "rates.svg"] = rates_chart()
     if NEIGHBOURS.exists():
         generated[PAGES / "neighbours.svg"] = neighbours_chart()
     for path, content in generated.items():

@@ -12,9 +12,9 @@ use crate::interrupt::Interrupt;
 use crate::machine;
 use crate::output;
 use crate::peers::{
-    Attempt, BENCHMARKS, Benchmark, COMMANDS_TITLE, ConstantRates, ConstantRatesError, CurveError,
-    Curves, Installed, MAX_ATTEMPTS, Method, backend_caption, build_caption, caveats, inventory,
-    is_peer, missing, put, table, until_valid,
+    Attempt, BENCHMARKS, Benchmark, COMMANDS_TITLE, ConstantRates, CurveError, Curves, Installed,
+    MAX_ATTEMPTS, Method, backend_caption, build_caption, caveats, inventory, is_peer, missing,
+    put, table, until_valid,
 };
 use crate::report::check_writable;
 use crate::units;
@@ -40,7 +40,8 @@ pub(crate) struct PeersOptions {
     /// Leave out this server, such as envoy.
     #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = ["redis-server", "valkey-server", "haproxy", "envoy"])]
     without: Vec<String>,
-    /// Duration of each run [default: 2s, and 1s in a rate search]. Not for `commands`.
+    /// Duration of each run [default: 2s, and 1s in a rate search]. Not for `commands`. With 1s,
+    /// `proxy-rates` takes five minutes.
     #[arg(short, long, value_name = "TIME")]
     duration: Option<String>,
     /// In the tables of CPU time, run all servers of a round at once, and load them in turns of this
@@ -136,7 +137,7 @@ impl PeersOptions {
             command += &format!(" --rounds {}", self.rounds);
         }
         let benchmark = BENCHMARKS.iter().find(|benchmark| benchmark.name == name);
-        if benchmark.is_some_and(|benchmark| benchmark.method != Method::Curve) {
+        if benchmark.is_some_and(|benchmark| benchmark.method == Method::FixedLoad) {
             command += &self.precision.arguments();
         }
         if benchmark.is_some() {
@@ -234,16 +235,18 @@ impl Session {
                 }
             },
             Method::ConstantRates => {
-                match ConstantRates::measure(&comparison, labels, &self.interrupt, &mut note) {
+                let Self { load_core, interrupt, .. } = self;
+                match ConstantRates::measure(&comparison, labels, *load_core, interrupt, &mut note)
+                {
                     Ok(rates) => {
                         let table = rates.table();
                         out!("{table}");
-                        return Ok(accept(table, &rates.imprecisions()));
+                        match rates.warning() {
+                            Some(warning) => (Attempt::Invalid, vec![warning]),
+                            None => return Ok(Attempt::Valid(table)),
+                        }
                     }
-                    Err(error @ ConstantRatesError::Failed(_)) => {
-                        (Attempt::Aborted, vec![error.to_string()])
-                    }
-                    Err(ConstantRatesError::Invalid(warnings)) => (Attempt::Invalid, warnings),
+                    Err(reason) => (Attempt::Aborted, vec![format!("INVALID: {reason}")]),
                 }
             }
             Method::FixedLoad => match comparison.run(&self.interrupt, &mut note) {

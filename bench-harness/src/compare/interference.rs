@@ -16,20 +16,20 @@ use crate::verdict::{self, Fault};
 const MAX_FOREIGN_SHARE: f64 = 0.05;
 
 /// Measures the use of some cores during a run.
-pub(super) struct CoreWatch<'a> {
+pub(crate) struct CoreWatch<'a> {
     cores: &'a [usize],
     started: Instant,
     busy_at_start: Nanos,
 }
 
 impl<'a> CoreWatch<'a> {
-    pub(super) fn start(cores: &'a [usize]) -> Self {
+    pub(crate) fn start(cores: &'a [usize]) -> Self {
         Self { cores, started: Instant::now(), busy_at_start: busy_time(cores) }
     }
 
     /// The share of the time since the start that other processes and the host have taken.
     /// `own_work` has the cores and the CPU time of each part of the comparison.
-    pub(super) fn foreign_share(&self, own_work: &[(&[usize], Nanos)]) -> f64 {
+    pub(crate) fn foreign_share(&self, own_work: &[(&[usize], Nanos)]) -> f64 {
         let is_here = |cores: &[usize]| cores.iter().any(|core| self.cores.contains(core));
         let own = own_work.iter().filter(|(cores, _)| is_here(cores)).map(|(_, cpu)| cpu.0).sum();
         let foreign = busy_time(self.cores).since(self.busy_at_start).since(Nanos(own));

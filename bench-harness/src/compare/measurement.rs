@@ -122,9 +122,7 @@ impl<'a> Measurement<'a> {
                 rate: outcome.record.counts.answered as f64 * 1e9
                     / outcome.measured.0.max(1) as f64,
                 p50_us: latency.value_at_quantile(0.5) as f64 / 1e3,
-                p90_us: latency.value_at_quantile(0.9) as f64 / 1e3,
                 p99_us: latency.value_at_quantile(0.99) as f64 / 1e3,
-                p999_us: latency.value_at_quantile(0.999) as f64 / 1e3,
                 calls: calls.map(|calls| calls as f64 / requests),
                 disturbed,
                 repeats: outcome.pauses.repeats,

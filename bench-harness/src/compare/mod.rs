@@ -28,8 +28,9 @@ use crate::pauses::Repeat;
 use crate::plan::Plan;
 use session::Session;
 
+pub(crate) use interference::CoreWatch;
 pub(crate) use precision::{MAX_ROUNDS, Precision};
-pub(crate) use process::{cpu_time, free_port, kill_descendants};
+pub(crate) use process::{ServerProcess, cpu_time, free_port, kill_descendants};
 pub(crate) use setup::Setup;
 pub(crate) use statistics::{Ratio, median, round_order};
 pub(crate) use sweep::sweep;
@@ -79,9 +80,7 @@ pub(crate) struct Sample {
     pub(crate) client_us: f64,
     pub(crate) rate: f64,
     pub(crate) p50_us: f64,
-    pub(crate) p90_us: f64,
     pub(crate) p99_us: f64,
-    pub(crate) p999_us: f64,
     /// System calls per request, if they were counted.
     calls: Option<f64>,
     /// Description of the interference during the run, such as other processes using the server's

@@ -31,9 +31,14 @@ impl Setup {
         for helper in helpers {
             let (running, port) = setup.start(helper, cores)?;
             setup.helpers.push(running);
-            setup.ports.push((helper.name.clone(), port));
+            setup.name_port(&helper.name, port);
         }
         Ok(setup)
+    }
+
+    /// Makes `{name}` in commands and their files stand for `port`.
+    pub(crate) fn name_port(&mut self, name: &str, port: u16) {
+        self.ports.push((name.to_owned(), port));
     }
 
     /// Starts a program on a free port.

@@ -1,7 +1,7 @@
 //! Describes the conditions of a result table: the builds, and the backends with their core.
 
 use super::servers::CORELANE;
-use super::{Benchmark, Installed, Role};
+use super::{Benchmark, Installed, Method, Role};
 
 /// Describes the build of the measured Corelane. One beside this program has the same Cargo profile.
 /// Of another one only the path is known.
@@ -27,6 +27,9 @@ pub(crate) fn backend_caption(
 ) -> Option<String> {
     let program = match benchmark.role {
         Role::Cache => return None,
+        _ if benchmark.method == Method::ConstantRates => {
+            return Some("the load generator's thread".into());
+        }
         role if role.has_null_backend() => "a null server".into(),
         _ => installed.find("nginx").map_or("nginx".into(), |found| found.label("nginx")),
     };

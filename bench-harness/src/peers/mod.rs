@@ -21,7 +21,7 @@ use crate::options::LoadOptions;
 
 pub(crate) use attempts::{Attempt, MAX_ATTEMPTS, until_valid};
 pub(crate) use caption::{backend_caption, build_caption, caveats};
-pub(crate) use constant_rates::{ConstantRates, ConstantRatesError};
+pub(crate) use constant_rates::ConstantRates;
 pub(crate) use curves::{CurveError, Curves};
 use find::Found;
 pub(crate) use find::{Installed, version};
@@ -48,7 +48,7 @@ pub(crate) enum Method {
     FixedLoad,
     /// Searches for each server's highest rate, starting at the rate of the load.
     Curve,
-    /// Replaces the rate of the load with shares of the slowest proxy's highest rate.
+    /// Sends shares of nginx's highest rate, from a thread that is also the backend.
     ConstantRates,
 }
 
@@ -90,8 +90,8 @@ const COOKIE_BYTES: usize = 1_500;
 const DEFAULT_VALUE_BYTES: &str = "64";
 /// The command of the null server behind the proxies.
 const NULL_BACKEND: &str = "{bench} floor http --port {port}";
-/// The metrics that are compared at constant rates.
-const LATENCY_METRICS: &[Metric] = &[P50, P99];
+/// The flag of the Corelane that has a core to itself, at constant rates.
+const SPIN: &str = "--spin 1000";
 
 /// Whether `program` is one of the compared servers.
 pub(crate) fn is_peer(program: &str) -> bool {
@@ -139,8 +139,8 @@ impl Server {
 
 impl Benchmark {
     /// Returns Corelane, the installed competing servers, and a server that does only socket I/O.
-    /// With `shards`, the second server is a Corelane with that many shards. At constant rates, the
-    /// last server is the backend alone.
+    /// With `shards`, there is also a Corelane with that many shards. Constant rates have
+    /// a Corelane that polls, and no null server.
     pub(crate) fn servers(&self, installed: &Installed, shards: Option<u32>) -> Vec<Server> {
         let mut servers = Vec::new();
         for (peer, found) in self.peers(installed) {
@@ -154,6 +154,10 @@ impl Benchmark {
                 continue;
             }
             servers.push(Server::new(name, label, format!("{command} --cpus 0")));
+            if self.method == Method::ConstantRates {
+                let label = format!("Corelane, {SPIN}");
+                servers.push(Server::new("spin", label, format!("{command} --cpus 0 {SPIN}")));
+            }
             servers.extend(shards.map(|shards| {
                 let label = format!("Corelane, {shards} shards");
                 Server::new("shards", label, format!("{command} --shards {shards}"))
@@ -161,9 +165,8 @@ impl Benchmark {
         }
 
         if self.method == Method::ConstantRates {
-            // The slowest proxy sets the rates, so they would depend on whether Envoy is installed.
+            // Envoy cannot sustain the higher shares of nginx's rate.
             servers.retain(|server| server.program.name != "envoy");
-            servers.push(Server::new("alone", "backend alone".into(), NULL_BACKEND.into()));
             return servers;
         }
 
@@ -203,9 +206,9 @@ impl Benchmark {
         self.load().is_ok_and(|load| load.uses_http2())
     }
 
-    /// Whether the servers are proxies.
+    /// Whether the servers are proxies whose backend is a process of its own.
     pub(crate) fn has_backend(&self) -> bool {
-        self.role != Role::Cache
+        self.role != Role::Cache && self.method != Method::ConstantRates
     }
 
     /// Whether the load is a closed loop, of which the table only compares the CPU time.
@@ -216,11 +219,7 @@ impl Benchmark {
     /// Returns the metrics for the table. Closed loops omit latency, which is not meaningful for
     /// them.
     pub(crate) fn metrics(&self) -> &'static [Metric] {
-        match self.method {
-            Method::ConstantRates => LATENCY_METRICS,
-            _ if self.is_cpu_only() => &[CPU],
-            _ => &[P50, P99, CPU],
-        }
+        if self.is_cpu_only() { &[CPU] } else { &[P50, P99, CPU] }
     }
 
     /// Returns the backends that the proxies forward to.
@@ -233,7 +232,7 @@ impl Benchmark {
             Program { name: name.into(), command }
         };
         let backend = match self.role {
-            Role::Cache => return Vec::new(),
+            _ if !self.has_backend() => return Vec::new(),
             role if role.has_null_backend() => {
                 Program { name: "backend".into(), command: NULL_BACKEND.into() }
             }
@@ -294,14 +293,10 @@ mod tests {
     #[test]
     fn every_benchmark_has_a_null_server_and_its_backend() {
         let installed = all_installed();
-        for benchmark in &BENCHMARKS {
+        for benchmark in BENCHMARKS.iter().filter(|it| it.method != Method::ConstantRates) {
             let (servers, helpers) =
                 (benchmark.servers(&installed, None), benchmark.helpers(&installed));
-            let last = match benchmark.method {
-                Method::ConstantRates => "backend alone",
-                Method::FixedLoad | Method::Curve => "null server",
-            };
-            assert_eq!(servers.last().unwrap().label, last, "{}", benchmark.name);
+            assert_eq!(servers.last().unwrap().label, "null server", "{}", benchmark.name);
             for name in ["backend", "h2"] {
                 let is_used =
                     servers.iter().any(|it| it.program.command.contains(&format!("{{{name}}}")));
@@ -317,20 +312,21 @@ mod tests {
         assert_eq!(missing(&installed), Ok(vec![]));
         for benchmark in &BENCHMARKS {
             let servers = benchmark.servers(&installed, Some(4));
-            let [one, four] = [0, 1].map(|place| &servers[place].program.command);
+            let one = &servers[0].program.command;
+            let four = servers.iter().find(|it| it.label == "Corelane, 4 shards").unwrap();
             assert!(one.starts_with(r"'/opt/it'\''s here' serve "), "{one}");
-            assert_eq!(one.replace("--cpus 0", "--shards 4"), *four);
-            assert_eq!(servers[1].label, "Corelane, 4 shards");
+            assert_eq!(one.replace("--cpus 0", "--shards 4"), four.program.command);
         }
     }
 
     #[test]
-    fn constant_rates_compare_three_proxies_with_their_backend() {
+    fn constant_rates_include_a_corelane_that_polls() {
         let benchmark = BENCHMARKS.iter().find(|it| it.name == "proxy-rates").unwrap();
 
         let servers = benchmark.servers(&all_installed(), None);
 
         let names: Vec<&str> = servers.iter().map(|it| it.program.name.as_str()).collect();
-        assert_eq!(names, ["corelane", "nginx", "haproxy", "alone"]);
+        assert_eq!(names, ["corelane", "spin", "nginx", "haproxy"]);
+        assert!(servers[1].program.command.ends_with("--cpus 0 --spin 1000"));
     }
 }

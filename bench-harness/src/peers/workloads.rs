@@ -129,9 +129,9 @@ pub(crate) const BENCHMARKS: [Benchmark; 33] = [
     ),
     constant_rates(proxy(
         "proxy-rates",
-        "Latency through a proxy at constant rates, 64 connections",
+        "Latency that a proxy adds at constant rates",
         Role::Proxy,
-        "{rate: 1k, connections: 64}",
+        "{}",
     )),
     proxy(
         "proxy-log",
