@@ -193,7 +193,7 @@ impl FilterRuntime {
         let is_delayed = matches!(cx.resume, Resume::Delayed);
         let Filtering { plan, backend, passed, state, .. } = filtering;
         state.has_pending_dry_runs = cx.exchange.holdings.dry_runs.has_pending();
-        state.sibling.is_exempt = cx.served.named_siblings.is_empty();
+        state.sibling.skips_check = cx.served.named_siblings.is_empty();
 
         for filter in plan.chain(*backend).take(count).skip(*passed) {
             let verdict = match filter {

@@ -90,6 +90,7 @@ impl Reuse {
                 }
                 Check::Current | Check::Changed => return None,
                 Check::Inconclusive => {
+                    // On tmpfs a miss is always inconclusive, and giving up costs only a lookup.
                     let has_links = probes.resolve_links();
                     if !has_links && result.is_err() {
                         return None;
@@ -257,6 +258,7 @@ impl Probe {
     /// The version of the file to which the path leads. `O_PATH` opens no device, and asks no file
     /// server.
     fn resolve_cached(&self) -> Result<Version, Errno> {
+        // Following a new link is inconclusive, which would hide an index file that is one.
         let mut flags = OFlags::PATH | OFlags::CLOEXEC;
         flags.set(OFlags::NOFOLLOW, matches!(self.expected, Expected::Link(_) | Expected::NoIndex));
 

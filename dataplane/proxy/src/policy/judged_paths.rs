@@ -131,6 +131,7 @@ impl JudgedPaths<'_> {
         // A rule may drop the parameter by which it has matched, such as a token.
         let drops_own_query = rewritten.matcher.request.query != self.matcher.request.query
             && rule_in(self) == Some(self.rule)
+            && rule_in(&rewritten) != Some(self.rule)
             && rule_in(&rewritten) == rule_in(&self.with_query(b""));
 
         let paths: &JudgedPaths<'_> = if drops_own_query { self } else { &rewritten };

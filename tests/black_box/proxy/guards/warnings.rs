@@ -26,6 +26,13 @@ fn validate_names_refused_rewrites_and_open_guards() {
     let cases = [
         (vec![rule_with(by_query, &[FORBIDDEN], ""), to_query(), all()], Some("the queries of")),
         (vec![rule_with(by_query, &[FORBIDDEN], ""), all()], None),
+        (
+            vec![
+                rule_with(by_query, &[FORBIDDEN], ""),
+                rule("/", &[&lua("req.set_query()")], "$APP"),
+            ],
+            None,
+        ),
         (vec![strip("$APP"), closed(), all()], Some("can build /admin, which rule")),
         (vec![strip("$OTHER"), closed(), all()], None),
         (vec![strip("$OTHER"), closed()], Some("can build /admin, which rule")),

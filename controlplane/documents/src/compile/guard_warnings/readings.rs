@@ -12,18 +12,30 @@ use super::{GuardWarning, Site, fixed_start};
 use crate::compile::destinations::Destination;
 
 /// For each host and destination, the first rule that may pair a path with another query.
-pub(super) struct QueryBuilders<'c>(HashMap<(&'c str, Destination<'c>), RuleId>);
+#[derive(Default)]
+pub(super) struct QueryBuilders<'c> {
+    rewrites: HashMap<(&'c str, Destination<'c>), RuleId>,
+    /// Only policies judge the query of a script.
+    scripts: HashMap<(&'c str, Destination<'c>), RuleId>,
+}
 
 impl<'c> QueryBuilders<'c> {
     pub(super) fn of(site: &Site<'c>, rows: &'c [RouteRow<'c>]) -> Self {
-        let mut builders = HashMap::new();
+        let mut builders = Self::default();
 
-        for row in rows.iter().filter(|row| site.filters_of(row.rule).any(may_build_query)) {
-            for destination in site.destinations.reached_from(row) {
-                builders.entry((&*row.host, destination)).or_insert(row.rule);
+        for row in rows {
+            for filter in site.filters_of(row.rule).filter(|it| may_build_query(it)) {
+                let rules = match filter {
+                    Filter::Lua(_) => &mut builders.scripts,
+                    _ => &mut builders.rewrites,
+                };
+
+                for destination in site.destinations.reached_from(row) {
+                    rules.entry((&*row.host, destination)).or_insert(row.rule);
+                }
             }
         }
-        Self(builders)
+        builders
     }
 }
 
@@ -56,8 +68,12 @@ impl<'c> Site<'c> {
         }
 
         let protected = self.destinations.protected_by(row);
-        let mut builders =
-            protected.iter().filter_map(|it| query_builders.0.get(&(&*row.host, *it)));
+        let has_policy = self.has_policy_for_built_paths(row.rule);
+        let mut builders = protected.iter().filter_map(|destination| {
+            let key = (&*row.host, *destination);
+            let script = query_builders.scripts.get(&key).filter(|_| has_policy);
+            query_builders.rewrites.get(&key).or(script)
+        });
         let builder = *builders.find(|builder| **builder != row.rule)?;
 
         let text = format!(
@@ -143,11 +159,15 @@ impl<'c> Site<'c> {
         let has_script =
             filters().any(|it| matches!(it, Filter::Lua(lua) if lua.request.is_some()));
 
-        let has_policy = self.filters.get(&row.rule).is_some_and(|it| {
+        self.has_policy_for_built_paths(row.rule)
+            || !is_exempt && (has_script || self.is_closed(row))
+    }
+
+    fn has_policy_for_built_paths(&self, rule: RuleId) -> bool {
+        self.filters.get(&rule).is_some_and(|it| {
             it.access.iter().any(|access| !access.is_client_path_only)
                 || it.auth.iter().any(|auth| !auth.is_client_path_only)
-        });
-        has_policy || !is_exempt && (has_script || self.is_closed(row))
+        })
     }
 
     fn decodes_paths(&self, rule: RuleId) -> bool {

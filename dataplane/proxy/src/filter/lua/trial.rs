@@ -71,6 +71,7 @@ pub(super) fn may_need_trials(cx: &PhaseContext<'_>) -> bool {
 
         sent != path && (!Alias::of(sent).is_empty() || !is_normal())
     };
+    // An index file, the original of a precompressed file, or a named sibling gets a dry run.
     let may_name_other_file = || {
         path.ends_with(b"/") || has_sibling_extension(path) || !cx.served.named_siblings.is_empty()
     };

@@ -49,7 +49,7 @@ pub(crate) struct State {
 #[derive(Debug, Default)]
 pub(crate) struct Sibling {
     /// Whether the configuration names no sibling, so that `path` stays empty.
-    pub(crate) is_exempt: bool,
+    pub(crate) skips_check: bool,
     /// Empty if there is none.
     pub(crate) path: Vec<u8>,
     /// Whether a request for `path` would be refused, so that the original is sent.
@@ -251,7 +251,7 @@ fn write_file_paths(cx: &mut RequestContext<'_>, asset: &Asset) -> bool {
 
     let sibling = &mut cx.state.sibling.path;
     sibling.clear();
-    if !cx.state.sibling.is_exempt
+    if !cx.state.sibling.skips_check
         && !asset.encoded.is_empty()
         && let Some(encoding) = asset.representation(accepted_encodings(&cx.request)).encoding
     {
