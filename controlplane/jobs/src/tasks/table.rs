@@ -173,7 +173,7 @@ impl JobTasks {
                 WaitingTimes {
                     created: timestamp(created),
                     due: timestamp(due),
-                    is_users_choice: delay > 0 && due == created + delay,
+                    is_users_choice: delay > 0 && due == created.saturating_add(delay),
                 }
             });
             (*run, times)
@@ -440,7 +440,7 @@ impl Tasks {
             ending: run.ending().unwrap_or(Ending::Cancelled),
             attempts: run.tries.map_or(0, |tries| tries.count),
             has_id: key.is_some(),
-            due: fields.created + fields.delay,
+            due: fields.due(),
             ended: millis(at),
         };
         self.ids.outcomes.insert(id, outcome);

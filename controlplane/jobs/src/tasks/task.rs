@@ -113,6 +113,11 @@ impl Fields<'_> {
         out
     }
 
+    /// The time at which the task is first due. A salvaged task can have any delay.
+    pub(super) fn due(&self) -> Millis {
+        self.created.saturating_add(self.delay)
+    }
+
     /// The size that counts towards the limits.
     pub(super) fn counted_bytes(&self) -> usize {
         self.id.len()
@@ -174,7 +179,7 @@ impl Task {
     /// The time at which the task is due or has failed, with its ending. `None` while it is a run.
     pub(super) fn position(&self) -> Option<(Millis, Option<Ending>)> {
         match &self.stage {
-            Stage::New => Some((self.fields().created + self.fields().delay, None)),
+            Stage::New => Some((self.fields().due(), None)),
             Stage::Started => None,
             Stage::Parked(progress) => Some(take_position(&mut &**progress)),
         }
@@ -207,10 +212,10 @@ impl Task {
 
     /// The run that the task is, or would be now.
     pub(super) fn run(&self, job: &JobName) -> Run {
-        let Fields { created, delay, id, parameters, .. } = self.fields();
-        let mut run = Run::new(job.clone(), timestamp(created + delay), Cause::Request);
-        run.task = Some(String::from_utf8_lossy(id).into());
-        run.parameters = unpack_pairs(parameters);
+        let fields = self.fields();
+        let mut run = Run::new(job.clone(), timestamp(fields.due()), Cause::Request);
+        run.task = Some(String::from_utf8_lossy(fields.id).into());
+        run.parameters = unpack_pairs(fields.parameters);
         if let Stage::Parked(progress) = &self.stage {
             unpack_progress(progress, &mut run);
         }
