@@ -61,12 +61,13 @@ pub fn replay(
             let bytes = log.read_file(&file).unwrap_or_default();
             let mut content = stored_file::unverified_content(&bytes, FILE);
             let meta = SnapshotMeta::take(&mut content);
-            may_be_altered = machine.restore_despite_damage(content);
+            let has_restored = machine.restore_despite_damage(content);
+            may_be_altered = has_restored;
 
             let effect =
-                if may_be_altered { "; its readable part is used, and may be altered" } else { "" };
+                if has_restored { "; its readable part is used, and may be altered" } else { "" };
             log.damage.push(format!("{error}{effect}"));
-            meta.filter(|meta| may_be_altered && is_continued_by(meta, &entries))
+            meta.filter(|meta| has_restored && is_continued_by(meta, &entries))
         }
     };
     let meta = meta.unwrap_or_default();

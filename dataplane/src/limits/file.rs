@@ -54,8 +54,8 @@ impl<'a> Record<'a> {
         Nanos(now_us.saturating_sub(self.saved_us).saturating_mul(1_000))
     }
 
-    /// The record with its times moved by `step_us`, but not past `now_us`: a record from before the
-    /// clock went wrong needs no correction.
+    /// The record with its times moved by `step_us`, but not past `now_us`. One from before the clock
+    /// went wrong would otherwise land in the future.
     fn shifted(self, step_us: i64, now_us: u64) -> Self {
         let step_us = step_us.min(now_us as i64 - self.saved_us as i64);
         let saved_us = self.saved_us.saturating_add_signed(step_us);

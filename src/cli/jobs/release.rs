@@ -42,7 +42,8 @@ pub(super) fn run(request: &ReleaseRequest, server: &Server) -> Result<(), Failu
 
 fn explain_old_release(error: String) -> String {
     if error.contains("unknown variant `release`") {
-        return "this node or the scheduler's runs an older release; upgrade it first".into();
+        return "this node, or the scheduler's node, runs an older release; upgrade it first"
+            .into();
     }
     error
 }

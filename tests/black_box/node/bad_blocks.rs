@@ -79,15 +79,21 @@ fn salvage_copies_the_keys_around_a_bad_block() {
     write_keys(&dir);
     let library = build_library(&dir);
 
-    for (folder, key) in [("snapshots", "key20"), ("journal", "key60")] {
+    // A snapshot loses the chunks that share the block, and the journal one write.
+    let all_but_one = 2 * KEYS_PER_FILE - 1;
+    let cases = [
+        ("snapshots", "key20", KEYS_PER_FILE + 1..=2 * KEYS_PER_FILE),
+        ("journal", "key60", all_but_one..=all_but_one),
+    ];
+
+    for (folder, key, expected) in cases {
         let (file, offset) = find(&dir.path("data").join(folder), key);
         let mut command = Command::new(binary());
         command.env("LD_PRELOAD", &library);
         command.env("BAD_FILE", &file).env("BAD_OFFSET", offset.to_string());
 
         let saved = salvage(&dir, folder, &file, &mut command);
-        assert!(saved > KEYS_PER_FILE, "{saved} keys with a bad block in {folder}");
-        assert!(folder != "journal" || saved == 2 * KEYS_PER_FILE - 1, "{saved} keys");
+        assert!(expected.contains(&saved), "{saved} keys with a bad block in {folder}");
     }
 
     // The first page of a process is never mapped, so reading it fails with EIO.

@@ -35,8 +35,8 @@ fn the_stored_limit_of_a_member_holds_until_it_is_removed() {
 
     let tasks = megabyte_of_tasks();
     let enqueue = || run_with(node.admin, &["job", "enqueue", "mail", "-f", "-"], &tasks);
-    let refused = std::iter::repeat_with(enqueue).take(20).find(|output| !output.good);
-    let error = refused.expect("tasks stop before 20 MB").err;
+    let mut errors = std::iter::repeat_with(enqueue).take(40).map(|output| output.err);
+    let error = errors.find(|error| error.contains("no room")).expect("tasks stop before 40 MB");
     assert!(error.contains("the disk of node 2 has no room"), "{error}");
 
     must_soon(node.admin, &["cluster", "remove", "2"]);

@@ -95,7 +95,8 @@ fn read_changes<'a>(snapshot: &'a [u8], state: &mut State) -> &'a [u8] {
 }
 
 /// The change that begins at `start`, and its end. It must be in a list, since the body of a task can
-/// look like a change. Damage may have hit one of its sides.
+/// look like a change. Damage may have hit one of its sides. A body with a list of changes still passes,
+/// if damage hides both the end of the JSON and the first chunk.
 fn change_at(snapshot: &[u8], start: usize) -> Option<(Change, usize)> {
     let (before, text) = snapshot.split_at(start);
     if !text.starts_with(b"{") {
@@ -106,7 +107,7 @@ fn change_at(snapshot: &[u8], start: usize) -> Option<(Change, usize)> {
     let change = changes.next()?.ok()?;
     let end = start + changes.byte_offset();
 
-    let continues_list = before.ends_with(b"},") || before.ends_with(b":[");
+    let continues_list = before.ends_with(b"},") || before.ends_with(br#""changes":["#);
     let is_continued = snapshot[end..].starts_with(b",{") || snapshot[end..].starts_with(JSON_END);
     (continues_list || is_continued).then_some((change, end))
 }

@@ -131,9 +131,7 @@ pub enum TaskError {
     JobFull { job: JobName, used: Usage, max: Usage },
     #[error("all jobs together may have {} tasks with {} MiB, and have {used}", max.tasks, max.bytes >> 20)]
     TableFull { used: Usage, max: Usage },
-    #[error(
-        "the scheduler's node has no memory left; `corelane status --budgets` shows its use. A stopped node limits tasks until it is removed"
-    )]
+    #[error("the scheduler's node has no memory left; `corelane status --budgets` shows its use")]
     OutOfMemory,
     #[error("the memory of {node} has no room beyond {used}; each node stores all tasks")]
     MemberOutOfMemory { node: WorkerId, used: Usage },

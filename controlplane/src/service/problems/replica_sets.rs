@@ -17,7 +17,7 @@ pub(super) fn add_unavailable(map: &ReplicaMap, problems: &mut Vec<Problem>) {
         let is_down = |node: &String| {
             problems.iter().any(|it| it.kind == kinds::NODE_DOWN.name && it.nodes.contains(node))
         };
-        if map.owned_by(index).is_empty() || !nodes.iter().all(is_down) {
+        if nodes.is_empty() || map.owned_by(index).is_empty() || !nodes.iter().all(is_down) {
             continue;
         }
 

@@ -407,11 +407,11 @@ fn play(faults: impl IntoIterator<Item = Fault>) {
     });
 }
 
-/// `CORELANE_FAULT=ClockSteps` injects only the faults with that text in their name.
+/// `CORELANE_FAULT_FILTER=ClockSteps` injects only the faults with that text in their name.
 #[test]
 #[ignore = "all: slow, needs root"]
 fn each_fault_once() {
-    let text = std::env::var("CORELANE_FAULT").unwrap_or_default();
+    let text = std::env::var("CORELANE_FAULT_FILTER").unwrap_or_default();
     let mut faults = FAULTS.to_vec();
     faults.retain(|fault| format!("{fault:?}").contains(&text));
 
