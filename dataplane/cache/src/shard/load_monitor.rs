@@ -106,9 +106,10 @@ impl LoadMonitor {
         let now = cx.now.mono;
         self.turns.began = now;
         // A replica pins its key shards whenever it applies changes, but releases them on request.
-        self.is_frozen = match cx.is_replica() {
-            true => cx.shard.persistence.is_busy(),
-            false => cx.are_key_shards_frozen(),
+        self.is_frozen = if cx.is_replica() {
+            cx.shard.persistence.is_busy()
+        } else {
+            cx.are_key_shards_frozen()
         };
         // Cleared at most once in a window, since each command on a cluster port reads the flag.
         let in_use = &cx.rebalance().are_ports_in_use;
@@ -159,13 +160,16 @@ impl LoadMonitor {
                 let mut load = self.window.finish(node, now);
                 load.idle = self.measure_idle_cores(load, driver, now);
                 load.is_frozen = self.is_frozen;
-                // A trial cannot be judged before its keys have moved.
-                if self.change.is_none() || self.scaler.harmful_rate().is_none() {
+
+                // A trial cannot be judged before its keys have moved, but none waits out a freeze.
+                let awaits_keys = self.change.is_some() && self.scaler.harmful_rate().is_some();
+                if awaits_keys && load.is_frozen && self.scaler.is_trying_keys() {
+                    self.scaler.postpone_key_trial();
+                } else if !awaits_keys || load.is_frozen {
                     self.scaler.observe(load, now);
                     self.settles_until = now.after(MAX_SETTLING);
-                } else if load.is_frozen {
-                    self.scaler.postpone_key_trial();
                 }
+
                 // Keys that were spread for cluster ports stay so while other clients need the cores.
                 if now < self.spread_until && load.needs_several_cores() {
                     self.spread_until = self.spread_until.max(now.after(Nanos(4 * WINDOW.0)));

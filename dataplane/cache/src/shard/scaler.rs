@@ -164,7 +164,7 @@ pub(super) struct Scaler {
     /// Whether the workload has changed, so that the level falls until a trial has a gain again.
     is_reviewing: bool,
     /// Whether a trial with more key shards was due while the keys were frozen.
-    has_postponed_keys: bool,
+    has_postponed_key_trial: bool,
 }
 
 impl Scaler {
@@ -180,7 +180,7 @@ impl Scaler {
             retry_delay: MIN_RETRY_DELAY,
             waiting_since: None,
             is_reviewing: false,
-            has_postponed_keys: false,
+            has_postponed_key_trial: false,
         }
     }
 
@@ -226,8 +226,8 @@ impl Scaler {
         }
 
         self.undo_needless_expansions(load, now);
-        if self.has_postponed_keys && !load.is_frozen {
-            self.has_postponed_keys = false;
+        if self.has_postponed_key_trial && !load.is_frozen {
+            self.has_postponed_key_trial = false;
             self.restart_trials(now);
         }
 
@@ -244,14 +244,17 @@ impl Scaler {
         self.is_reviewing &= self.harmful_rate().is_some();
     }
 
-    /// Withdraws a trial whose keys were frozen before they could move, so that the connections can
-    /// spread meanwhile.
-    pub(super) fn postpone_key_trial(&mut self) {
+    /// Whether a trial with more key shards is under way.
+    pub(super) fn is_trying_keys(&self) -> bool {
         let trial = self.expansions.last().filter(|last| last.cost.is_none());
-        if trial.is_some_and(|it| it.previous.key_shards != self.level.key_shards) {
-            self.undo();
-            self.has_postponed_keys = true;
-        }
+        trial.is_some_and(|it| it.previous.key_shards != self.level.key_shards)
+    }
+
+    /// Withdraws the trial of [`Self::is_trying_keys`], whose keys were frozen before they could
+    /// move, so that the connections can spread meanwhile.
+    pub(super) fn postpone_key_trial(&mut self) {
+        self.undo();
+        self.has_postponed_key_trial = true;
     }
 
     fn undo_needless_expansions(&mut self, load: Load, now: Nanos) {
@@ -364,7 +367,7 @@ impl Scaler {
 
     fn expand(&mut self, previous_rate: f64, load: Load, now: Nanos) {
         let may_spread_keys = load.serial <= MAX_SERIAL && !load.is_frozen;
-        self.has_postponed_keys |= load.is_frozen;
+        self.has_postponed_key_trial |= load.is_frozen;
 
         while now >= self.next_trial {
             let next = self.level_after(TRIALS[self.trial]);

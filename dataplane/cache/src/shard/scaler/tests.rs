@@ -250,11 +250,10 @@ fn keys_spread_as_soon_as_they_are_no_longer_frozen() {
 fn a_trial_whose_keys_get_frozen_gives_way_to_connections() {
     let mut node = Node::new(4, 4);
     assert_eq!(node.run(2, FLOOD, MULTI_KEY), [(1, 1), (2, 2)]);
+    assert!(node.scaler.is_trying_keys());
 
     node.is_frozen = true;
     node.scaler.postpone_key_trial();
     assert_eq!(node.run(2, FLOOD, MULTI_KEY), [(1, 1), (1, 2)]);
-
-    node.scaler.postpone_key_trial();
-    assert_eq!(node.scaler.level().connection_shards, 2, "this trial moves no keys");
+    assert!(!node.scaler.is_trying_keys());
 }
