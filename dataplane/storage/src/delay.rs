@@ -148,7 +148,7 @@ pub struct JournalDelay {
     pub write: DiskLatency,
     /// The latency of syncs.
     pub sync: DiskLatency,
-    /// The total time for which writes have waited for the disk because of the backlog.
+    /// The total time for which the backlog has paused writes, whether or not a client sent one.
     pub paused: Nanos,
 }
 

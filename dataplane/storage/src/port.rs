@@ -444,6 +444,7 @@ impl JournalPort {
 
     /// Whether the backlog is so large that writes must pause. `was_behind` is the previous result,
     /// for hysteresis. The limit is node-wide, because a client of one shard writes keys of others.
+    /// The time between calls that return `true` counts as [`JournalDelay::paused`].
     #[inline]
     pub fn is_behind(&self, was_behind: bool) -> bool {
         let limit = if was_behind { MAX_BACKLOG_BYTES / 2 } else { MAX_BACKLOG_BYTES };
@@ -536,7 +537,7 @@ impl JournalCursor {
     }
 
     /// Whether the journal's backlog is too large, because the local disk cannot keep up with the
-    /// primary.
+    /// primary. The time between calls that return `true` counts as [`JournalDelay::paused`].
     pub fn is_behind(&self) -> bool {
         self.shared.must_pause(MAX_BACKLOG_BYTES)
     }

@@ -186,7 +186,7 @@ fn slow_disk_problem(subject: &str, recent: &RecentErrors) -> Option<Problem> {
 
     let waited = (recent.disk_wait_ms / 1_000).min(recent.seconds);
     let cause = format!(
-        "its disk limits the writes: they waited for {waited} of the last {} s",
+        "its disk limits the writes: they were paused for {waited} of the last {} s",
         recent.seconds
     );
     Some(kinds::DISK_SLOW.problem(subject, cause))
