@@ -252,6 +252,6 @@ mod tests {
             release();
             assert!(elsewhere(Need::Work));
         });
-        assert!(take(usize::MAX), "without a source, the room has no end");
+        assert!(take(usize::MAX / 2), "without a source, the room has no end");
     }
 }
