@@ -12,6 +12,7 @@ use rustix::net::SocketAddrUnix;
 
 use crate::driver::{ConnKey, Driver, Security, Socket, make_room};
 use crate::listener::{Listener, Owner};
+use crate::net::buffer_limits;
 use crate::net::endpoint::EndpointAddress;
 use crate::tls::{ServerConfigs, TlsConfigs, TlsProfile};
 
@@ -89,11 +90,13 @@ impl ConnRegistry {
         socket: Socket,
         listener: Listener,
     ) -> io::Result<ConnKey> {
-        if let Socket::Kernel(fd) = &socket {
-            crate::net::buffer_limits::apply(fd.as_fd());
+        let owner = listener.service.owner();
+        match &socket {
+            Socket::Kernel(fd) if owner == Owner::Resp => buffer_limits::limit_unsent(fd.as_fd()),
+            Socket::Kernel(fd) => buffer_limits::apply(fd.as_fd()),
+            Socket::Simulated(_) => {}
         }
 
-        let owner = listener.service.owner();
         let Some(profile) = listener.tls else { return self.open(driver, socket, owner) };
 
         let config = self.tls_configs(profile).ok_or(io::ErrorKind::NotConnected)?.clone();

@@ -140,6 +140,10 @@ pub fn left(need: Need) -> usize {
     if matches!(need, Need::Connection | Need::Relay) {
         return left;
     }
+    // The tests of other crates run side by side, each with a memory of its own.
+    if OWN_SOURCE.get().is_some() && !cfg!(test) {
+        return left;
+    }
     left.saturating_sub(CLAIMED.load(SeqCst).saturating_sub(OWN_CLAIM.get()))
 }
 
@@ -188,7 +192,12 @@ pub fn claim(need: Need, bytes: usize) -> bool {
         return true;
     }
 
-    // The claim is published first, so that of two at once at least one sees the other.
+    // A claim that cannot fit must not take the room of other threads, even for a moment.
+    if !has(need, bytes) {
+        return false;
+    }
+
+    // It is checked again once it is published, so that of two at once at least one sees the other.
     let bytes = bytes.min(MAX_CLAIM_BYTES);
     OWN_CLAIM.set(bytes);
     CLAIMED.fetch_add(bytes, SeqCst);

@@ -150,7 +150,9 @@ impl Shard {
         if self.memory_ceiling > 0 && !self.follows_writer() {
             // The writers of a cache that evicts are held at the usual mark, after this write.
             let need = if self.evicts_at_ceiling() { Need::Work } else { Need::Write };
-            if !room::has(need, STEP_BYTES) {
+
+            // The claim of a large command on another shard is no reason to refuse small writes.
+            if room::current().is_some_and(|room| room.above(need) <= STEP_BYTES as i64) {
                 return false;
             }
         }

@@ -213,6 +213,7 @@ impl Service {
                 "the cache is no longer replicated; this node keeps its copy of the keys"
             );
             session.flush(&mut self.node);
+            self.shards[0].memory_pressure.set_replica_ceiling(None);
             self.node.stores.reads.publish(GateLease::default(), false);
             self.node.stores.walk(None);
             self.node.stores.dump(false);

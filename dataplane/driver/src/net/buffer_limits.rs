@@ -35,7 +35,15 @@ pub fn set_room(bytes: Option<u64>, open_sockets: u64) {
     IS_ENABLED.store(bytes.is_some(), Relaxed);
 }
 
-/// Limits a new socket of a client or backend. One that lacks an option stays as it is.
+/// Limits only the unsent bytes of a new socket, whose input is read as it arrives.
+#[inline]
+pub(crate) fn limit_unsent(socket: BorrowedFd<'_>) {
+    if IS_ENABLED.load(Relaxed) {
+        let _ = set_unsent_limit(socket, MAX_UNSENT_BYTES);
+    }
+}
+
+/// Limits a new socket of a proxy's client or backend. One that lacks an option stays as it is.
 #[inline]
 pub(crate) fn apply(socket: BorrowedFd<'_>) {
     if !IS_ENABLED.load(Relaxed) {

@@ -214,8 +214,10 @@ impl Batch {
     pub(in crate::resp_server) fn discard_request(&mut self, conn: &mut Conn) -> bool {
         let bytes = conn.input.held() + conn.input.large.as_ref().map_or(0, |it| it.missing());
 
-        // A short request frees nothing, and the later ones may depend on it, as on MULTI.
-        let is_long = bytes.saturating_sub(conn.consumed) >= shards::room::STEP_BYTES;
+        // A short request frees nothing, and the later ones may depend on it, as on MULTI. The input
+        // of a suspended connection includes those later requests.
+        let is_parsed = conn.is_open() || conn.input.large.is_some();
+        let is_long = is_parsed && bytes.saturating_sub(conn.consumed) >= shards::room::STEP_BYTES;
         let is_discarded = is_long && conn.input.discard_request();
 
         if is_discarded {
