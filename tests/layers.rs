@@ -175,7 +175,7 @@ const STORE: &[&str] = &[
 
 const SHARDS: &[&str] = &[
     "ids link pairing partition quota replica_map rng slot slot_map stripes swar time timer_wheel",
-    "memory_budget reply",
+    "memory_budget reply test_allocator",
     "pubsub reply_queue",
     "acl blocking change_table command effects multi_shard reply_transit script session settings slot_routing slow_log tracking",
 ];

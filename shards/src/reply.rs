@@ -14,8 +14,6 @@ use base::room;
 use store::pace;
 use store::{Blob, Value};
 
-use crate::command::CommandError;
-
 /// Length above which a slice of a value is referenced instead of copied. Copying this much takes
 /// 10 us, while a reference keeps the whole value alive.
 const SPLICED_FROM: usize = 64 << 10;
@@ -187,20 +185,6 @@ impl Reply {
         self.bytes = whole;
     }
 
-    /// Like [`Self::flatten`], for a script. The reply becomes an error if the copy does not fit.
-    #[inline]
-    pub(crate) fn flatten_if_room(&mut self) {
-        if self.blobs.is_empty() {
-            return;
-        }
-
-        if self.len() < room::unit() || room::take(self.len()) {
-            self.flatten();
-        } else {
-            self.replace_by_error(Mark::START, CommandError::NO_ROOM);
-        }
-    }
-
     /// Whether the output since the mark begins with an error.
     pub fn is_error_since(&self, mark: Mark) -> bool {
         self.bytes.get(mark.bytes) == Some(&b'-')
@@ -229,11 +213,12 @@ impl Reply {
         const SHORT_STRING_BYTES: usize = 108;
         let len = len + SHORT_STRING_BYTES;
 
-        let is_exempt = |used: usize| self.guard == Guard::Lenient && used + len < room::unit();
         if self.guard != Guard::Off {
-            let has_room = self.guard != Guard::Cut
-                && (room::take(len + pace::growth_copy(&self.bytes, len))
-                    || is_exempt(self.bytes.len()));
+            let growth = len + pace::growth_copy(&self.bytes, len);
+            let is_exempt =
+                || self.guard == Guard::Lenient && self.bytes.len() + growth < room::unit();
+
+            let has_room = self.guard != Guard::Cut && (room::take(growth) || is_exempt());
             if !has_room {
                 self.guard = Guard::Cut;
                 return false;
@@ -242,29 +227,6 @@ impl Reply {
 
         pace::keep_room(&mut self.bytes);
         true
-    }
-
-    /// Lets the reply from here on be cut. Returns the state for [`Self::end_guard`].
-    #[inline]
-    pub(crate) fn begin_guard(&mut self, guard: Guard) -> Guard {
-        std::mem::replace(&mut self.guard, guard)
-    }
-
-    /// Restores the `outer` state, and fails if the reply was cut. The caller must then rewind it.
-    #[inline]
-    pub(crate) fn end_guard(&mut self, outer: Guard) -> Result<(), CommandError> {
-        match std::mem::replace(&mut self.guard, outer) {
-            Guard::Cut => Err(CommandError::NoRoom),
-            _ => Ok(()),
-        }
-    }
-
-    /// Encodes elements that may not fit. A command that removes them does so only afterwards.
-    #[inline]
-    pub(crate) fn guarded(&mut self, encode: impl FnOnce(&mut Self)) -> Result<(), CommandError> {
-        let outer = self.begin_guard(Guard::On);
-        encode(self);
-        self.end_guard(outer)
     }
 
     /// Replaces all since `mark` by an error.

@@ -89,6 +89,45 @@ pub(super) fn limit_piece(reply: &mut Reply, mark: Mark) {
     }
 }
 
+impl Reply {
+    /// Lets the reply from here on be cut. Returns the state for [`Self::end_guard`].
+    #[inline]
+    pub(crate) fn begin_guard(&mut self, guard: Guard) -> Guard {
+        std::mem::replace(&mut self.guard, guard)
+    }
+
+    /// Restores the `outer` state, and fails if the reply was cut. The caller must then rewind it.
+    #[inline]
+    pub(crate) fn end_guard(&mut self, outer: Guard) -> Result<(), CommandError> {
+        match std::mem::replace(&mut self.guard, outer) {
+            Guard::Cut => Err(CommandError::NoRoom),
+            _ => Ok(()),
+        }
+    }
+
+    /// Encodes elements that may not fit. A command that removes them does so only afterwards.
+    #[inline]
+    pub(crate) fn guarded(&mut self, encode: impl FnOnce(&mut Self)) -> Result<(), CommandError> {
+        let outer = self.begin_guard(Guard::On);
+        encode(self);
+        self.end_guard(outer)
+    }
+
+    /// Like [`Self::flatten`], for a script. The reply becomes an error if the copy does not fit.
+    #[inline]
+    pub(crate) fn flatten_if_room(&mut self) {
+        if self.blobs.is_empty() {
+            return;
+        }
+
+        if self.len() < room::unit() || room::take(self.len()) {
+            self.flatten();
+        } else {
+            self.replace_by_error(Mark::START, CommandError::NO_ROOM);
+        }
+    }
+}
+
 impl Shard {
     /// How often a new value is in memory until the journal and the replicas have it.
     pub(super) fn copies_of_writes(&self) -> usize {

@@ -17,11 +17,11 @@ const ELEMENTS: usize = 60_000;
 const PADDING_BYTES: usize = 200;
 
 /// The commands, by the key that they need. Each runs on a new copy `t` of that key.
-const CASES: [(&str, &str); 9] = [
+const CASES: [(&str, &str); 10] = [
     (
         "string",
         "GET t; GETRANGE t 1 -2; APPEND t x; SETRANGE t 1 x; SETRANGE u 20000000 x; GETDEL t; \
-         SETBIT t 0 1; SETBIT u 160000000 1; BITFIELD t INCRBY u8 0 1; BITOP NOT u t; LCS t t; \
+         SETBIT t 0 1; SETBIT u 160000000 1; BITFIELD t INCRBY u8 0 1; BITOP NOT u t; \
          MGET t t; GETSET t 1; EVAL return(#redis.call('GET','t')) 0",
     ),
     (
@@ -64,6 +64,7 @@ const CASES: [(&str, &str); 9] = [
          JSON.NUMINCRBY t $[*].id 1; JSON.STRAPPEND t $[*].name \"a\"; JSON.SET t $[*].id 0; \
          JSON.ARRPOP t $ 0; JSON.DEL t $[*]; JSON.MERGE t $[0] {}",
     ),
+    ("text", "LCS t t; LCS t t IDX"),
     ("bloom", "BF.ADD t x; BF.SCANDUMP t 1; BF.RESERVE u 0.001 9000000; CMS.INITBYDIM u 900000 5"),
     (
         "missing",
@@ -101,6 +102,7 @@ fn client_with_large_keys() -> Client {
         (0..ELEMENTS).map(|n| format!(r#"{{"id":{n},"name":"{padding}"}}"#)).collect();
     run(format!("JSON.SET json $ [{}]", objects.join(",")));
     run(format!("SET string {}", padding.repeat(ELEMENTS)));
+    run(format!("SET text {}", padding.repeat(55)));
     run("BF.RESERVE bloom 0.001 7000000".into());
     client
 }

@@ -235,6 +235,32 @@ fn a_node_without_room_loses_no_element_and_can_be_emptied() {
 }
 
 #[test]
+fn a_removal_that_is_too_long_for_the_journal_keeps_the_rest_and_its_expiry() {
+    let mut client = limited(0, EvictionPolicy::NoEviction);
+    let padding = "x".repeat(5_000);
+    for key in ["some", "all"] {
+        (0..1_000).for_each(|n| _ = client.run_line(&format!("ZADD {key} {n} {n}{padding}")));
+        client.run_line(&format!("EXPIRE {key} 100"));
+    }
+
+    let recorder = store::journal::Recorder::new(crate::ids::ShardId(0));
+    client
+        .shard
+        .store
+        .record_changes(recorder, crate::ids::SlotId::FIRST..=crate::ids::SlotId::LAST);
+    client.shard.memory_ceiling = 100 << 20;
+
+    with_source(four_units, || {
+        assert_eq!(client.run_line("ZREMRANGEBYRANK some 1 -3"), ":997");
+        assert_eq!(client.run_line("ZREMRANGEBYSCORE all -inf inf"), ":1000");
+    });
+    assert_eq!(client.run_line("ZCOUNT some 1 997"), ":0");
+    assert_eq!(client.run_line("ZCARD some"), ":3");
+    assert_eq!(client.run_line("TTL some"), ":100");
+    assert_eq!(client.run_line("EXISTS all"), ":0");
+}
+
+#[test]
 fn parts_share_the_allowance_and_evict_once_it_has_ended() {
     let [mut client, _] = two_shards(16, EvictionPolicy::AllKeysLru);
     let budget = client.shard.budget.clone().unwrap();

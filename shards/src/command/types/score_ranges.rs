@@ -233,6 +233,12 @@ pub(crate) fn zlexcount(c: &mut Context<'_>) -> Done {
 
 fn remove(c: &mut Context<'_>, by: By) -> Done {
     let request = ScoreRangeRequest::parse(c, by, (2, 3))?;
+    if c.shard.memory_ceiling > 0
+        && let Some(ranks) = unaffordable_removal(c, &request)
+    {
+        return keep_others(c, ranks);
+    }
+
     let removed = c.change(c.key(1), |set: &mut Change<'_, SortedSet>| {
         let ranks = request.ranks(set.view(), false);
         let count = ranks.len();
@@ -240,6 +246,52 @@ fn remove(c: &mut Context<'_>, by: By) -> Done {
         count
     })?;
     c.reply.count(removed);
+    Ok(())
+}
+
+/// The ranks of a removal if the node has no room to journal it, which names each member.
+fn unaffordable_removal(c: &Context<'_>, request: &ScoreRangeRequest<'_>) -> Option<Range<usize>> {
+    const RECORD_BYTES: usize = 32;
+    const FEW_MEMBERS: usize = 64;
+
+    c.shard.store.recorder.as_ref()?;
+    let key = c.key(1);
+    let set = c.shard.store.peek::<SortedSet>(c.session.db, key, c.now)?;
+    let ranks = Some(request.ranks(set, false)).filter(|ranks| ranks.len() > FEW_MEMBERS)?;
+
+    let mut bytes = 0;
+    set.walk(ranks.clone(), false, |member, _| {
+        store::pace::lookup();
+        bytes += RECORD_BYTES + key.bytes.len() + member.len();
+        true
+    });
+    ask(bytes * c.shard.copies_of_writes()).is_err().then_some(ranks)
+}
+
+/// Removes `ranks` by storing the other members as a new value, so that only those are journaled.
+fn keep_others(c: &mut Context<'_>, ranks: Range<usize>) -> Done {
+    let db = c.session.db;
+    let key = c.key(1);
+    let expiry = c.shard.store.peek_entry(db, key, c.now).and_then(|entry| entry.expiry);
+
+    let mut members = Vec::new();
+    if let Some(set) = c.shard.store.peek::<SortedSet>(db, key, c.now) {
+        ask((set.len() - ranks.len()) * ELEMENT_BYTES)?;
+        for kept in [0..ranks.start, ranks.end..set.len()] {
+            set.walk(kept, false, |member, score| {
+                members.push((score, member));
+                true
+            });
+        }
+    }
+    c.ask_to_collect(members.len(), members.iter().map(|(_, member)| member.len()))?;
+
+    let stored = c.build(|set: &mut Change<'_, SortedSet>| set.fill(members));
+    c.shard.store.replace(db, key, stored, c.now)?;
+    if expiry.is_some() {
+        c.shard.store.set_expiry(db, key, expiry, c.now)?;
+    }
+    c.reply.count(ranks.len());
     Ok(())
 }
 

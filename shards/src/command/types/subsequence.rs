@@ -10,6 +10,7 @@ use std::ops::RangeInclusive;
 use store::Value;
 use store::pace;
 
+use crate::command::working_memory::ask;
 use crate::command::{CommandError, Context};
 
 type Done = Result<(), CommandError>;
@@ -175,6 +176,8 @@ pub(crate) fn lcs(c: &mut Context<'_>) -> Done {
         c.reply.count(Lengths::of(&a, &b, false).get(a.len(), 0));
         return Ok(());
     }
+
+    ask(a.len() * b.len() / 8)?;
     let (common, mut matches) = trace(&a, &b);
     if !options.matches {
         c.reply.bulk(&common);
