@@ -176,9 +176,7 @@ impl Group {
     /// retried.
     pub fn failure(&self) -> Option<String> {
         let stopped = self.status().failed.map(|reason| format!("{reason}; restart the node"));
-        let lacks_space = || self.space.error(&self.dir).map(|error| error.to_string());
-
-        stopped.or_else(|| self.write_error()).or_else(lacks_space)
+        stopped.or_else(|| self.write_error())
     }
 
     /// Checks that the disk has room for a message of the leader.
@@ -192,10 +190,11 @@ impl Group {
         self.space.admit(&self.dir, message)
     }
 
-    /// The error of a failed log or snapshot write that is still being retried, if any. [`Self::stop`]
-    /// does not return until that write succeeds.
+    /// The error of a failed log or snapshot write that this node or the leader still retries, if any.
+    /// [`Self::stop`] does not return until a write of this node succeeds.
     pub fn write_error(&self) -> Option<String> {
-        self.log_health.error().or_else(|| self.snapshot_health.error())
+        let lacks_space = || self.space.error(&self.dir).map(|error| error.to_string());
+        self.log_health.error().or_else(|| self.snapshot_health.error()).or_else(lacks_space)
     }
 
     /// How long the current write of the log has been running; zero without one.
