@@ -93,7 +93,7 @@ fn the_next_request_sees_a_changed_link_on_a_read_only_mount() {
 
     for release in ["v1", "v2", "v3"] {
         std::fs::create_dir(releases.join(release)).unwrap();
-        stage.dir.write(&format!("releases/{release}/a"), &format!("{DELIVERED}{release}"));
+        std::fs::write(releases.join(release).join("a"), format!("{DELIVERED}{release}")).unwrap();
 
         std::os::unix::fs::symlink(release, releases.join("next")).unwrap();
         std::fs::rename(releases.join("next"), releases.join("current")).unwrap();
