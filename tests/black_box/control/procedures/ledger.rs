@@ -79,24 +79,31 @@ impl Ledger {
     /// Waits until a node serves exactly this.
     #[track_caller]
     pub(super) fn expect_on(&self, node: &Node) {
-        let mut found = None;
-        comes_about(TIMEOUT, || {
-            found = Self::read(node);
-            found.as_ref() == Some(self)
-        });
-        assert_eq!(found.as_ref(), Some(self), "{}", node.output());
+        self.expect_across(&[node]);
     }
 
-    /// `None` while the node cannot respond.
-    fn read(node: &Node) -> Option<Self> {
-        let output = |args: &[&str]| Some(run_with(node.admin, args, "")).filter(|it| it.good);
+    /// Waits until the nodes of a sharded cache together serve exactly this.
+    #[track_caller]
+    pub(super) fn expect_across(&self, nodes: &[&Node]) {
+        let mut found = None;
+        comes_about(TIMEOUT, || {
+            found = Self::read(nodes);
+            found.as_ref() == Some(self)
+        });
+        assert_eq!(found.as_ref(), Some(self), "{}", nodes[0].output());
+    }
+
+    /// `None` while the nodes cannot respond.
+    fn read(nodes: &[&Node]) -> Option<Self> {
+        let output = |args: &[&str]| Some(run_with(nodes[0].admin, args, "")).filter(|it| it.good);
         let named_in = |text: &str, name: fn(usize) -> String| {
             (0..ROUNDS).filter(|round| text.contains(&name(*round))).collect()
         };
 
         let mut keys = BTreeSet::new();
         for round in 0..ROUNDS {
-            let value = try_call(node.resp, &format!("GET {}", key(round)))?;
+            let get = format!("GET {}", key(round));
+            let value = nodes.iter().find_map(|node| try_call(node.resp, &get))?;
             if value != Value::NullBulk {
                 assert_eq!(value.text(), round.to_string());
                 keys.insert(round);

@@ -86,7 +86,14 @@ fn all_procedures_lose_nothing() {
 fn the_survivors_of_a_sharded_cache_lose_nothing() {
     let mut rng = Rng::new(seed());
     Machines::new(1)
-        .on(0, || steps::back_up_the_survivors_of_two_sets(World::generate_sharded(), &mut rng));
+        .on(0, || steps::back_up_the_survivors_of_two_sets(World::generate_sharded(1), &mut rng));
+}
+
+#[test]
+#[ignore = "all: slow, needs root"]
+fn a_backup_refills_a_lost_replica_set() {
+    let mut rng = Rng::new(seed());
+    Machines::new(1).on(0, || steps::replace_a_lost_set(World::generate_sharded(0), &mut rng));
 }
 
 #[test]

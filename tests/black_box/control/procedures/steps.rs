@@ -246,6 +246,40 @@ pub(super) fn back_up_the_survivors_of_two_sets(mut world: World, rng: &mut Rng)
     Ledger::up_to(ROUNDS).expect_on(world.node(NEW));
 }
 
+pub(super) fn replace_a_lost_set(mut world: World, rng: &mut Rng) {
+    const BACK_UP: &str = "cluster backup --all";
+    let page = world.section(BACKUP, "A replica set is down");
+
+    let primaries = world.with_role(&["primary"]);
+    let lost = primaries[rng.below(primaries.len())];
+    let others: Vec<_> = (1..=4).filter(|number| *number != lost).collect();
+    let admin = world.node(others[0]).admin;
+
+    page.says(BACK_UP);
+    let backup = world.path(NEW);
+    let back_up = format!("{BACK_UP} {}", backup.display());
+    let back_up: Vec<_> = back_up.split(' ').collect();
+    must_soon(admin, &back_up);
+    let saved = files(&backup);
+
+    world.kill(lost);
+    eventually("status names the set", TIMEOUT, || {
+        run_with(admin, &["status", "-o", "json"], "").out.contains("cache_unavailable")
+    });
+
+    let output = run_with(admin, &back_up, "");
+    assert!(!output.good, "{output:?}");
+    assert_eq!(files(&backup), saved, "the earlier backup stays");
+
+    must_soon(admin, &["cluster", "remove", &lost.to_string()]);
+    let to = format!("--to {}", world.node(others[0]).resp);
+    let values = [("DIR", &*backup.to_string_lossy())];
+    page.run_with("corelane import --skip DIR/keys.rdb", &values, &to);
+
+    let nodes: Vec<_> = others.iter().map(|number| world.node(*number)).collect();
+    Ledger::up_to(ROUNDS).expect_across(&nodes);
+}
+
 /// Gives a new node the tasks and documents of `first`, and the keys of the `chosen` survivors.
 fn combine_survivors(world: &mut World, first: u64, chosen: &[u64]) {
     let page = world.section(BACKUP, "The majority is lost");

@@ -89,17 +89,20 @@ impl World {
         world
     }
 
-    /// Generates two replica sets of two nodes each, which all have the ledger on their disks.
-    pub(super) fn generate_sharded() -> Self {
+    /// Generates four nodes with two replica sets, whose copies all have the ledger on their disks.
+    pub(super) fn generate_sharded(replicas: usize) -> Self {
+        let set_size = replicas + 1;
         let mut world = Self::start_first(Survivor::Primary);
         world.join_three();
-        apply_soon(
-            world.node(1).admin,
-            &KEYSPACE.replace("replicas: 2", "primaries: 2, replicas: 1"),
-        );
+
+        let acknowledge = if replicas == 0 { ", acknowledge: primary" } else { "" };
+        let sets = format!("primaries: 2, replicas: {replicas}{acknowledge}");
+        apply_soon(world.node(1).admin, &KEYSPACE.replace("replicas: 2", &sets));
         eventually("both sets have their slots", TIMEOUT, || {
             let printed = run_with(world.node(1).admin, &["status"], "");
-            world.count_copies(1) == 4 && printed.good && !printed.out.contains("rebalancing")
+            world.count_copies(1) == 2 * set_size
+                && printed.good
+                && !printed.out.contains("rebalancing")
         });
 
         for round in 0..ROUNDS {
@@ -115,7 +118,7 @@ impl World {
                 (1..=4).filter(|it| find(&world.path(*it).join(dir), &text).is_some()).count()
             };
             eventually("the round is stored", TIMEOUT, || {
-                copies("journal", ledger::key(round)) >= 2
+                copies("journal", ledger::key(round)) >= set_size
                     && copies("raft/jobs", ledger::task(round)) == 4
                     && copies("raft/config", ledger::secret(round)) == 4
             });
@@ -162,7 +165,7 @@ impl World {
     }
 
     /// The nodes with one of these roles in the cache.
-    fn with_role(&self, roles: &[&str]) -> Vec<u64> {
+    pub(super) fn with_role(&self, roles: &[&str]) -> Vec<u64> {
         let mut found = Vec::new();
         eventually("all nodes report their roles", TIMEOUT, || {
             let status = status(self.node(1));
