@@ -18,7 +18,7 @@ use crate::backend::reuse::Persistence;
 use crate::backend::target::Target;
 use crate::buffers::Buffers;
 use crate::error::ProxyError;
-use crate::exchange::{Downstream, ExchangeId, FOREVER, Replay, Request};
+use crate::exchange::{ExchangeId, FOREVER, Replay, Request};
 use crate::input::BodyData;
 use crate::output::Output;
 use crate::state::Io;
@@ -252,13 +252,10 @@ impl HttpProxy {
         let mut backend = BackendConn::new(key, target, State::Connecting(id));
         backend.out = out;
 
-        let downstream = self.exchanges.peek(id).map(|exchange| exchange.downstream);
-        // Many streams dial at once, and their bodies would take all receive buffers.
-        let is_stream = matches!(downstream, Some(Downstream::Stream(..))) && !target.is_fastcgi;
-        // The first receive could deliver the socket's whole buffer before a pause takes effect.
-        // FastCGI then stays stepwise for its one response.
+        // Many requests dial at once, and their bodies would take all receive buffers before a pause
+        // takes effect. FastCGI would stay stepwise for its one response, so only memory justifies it.
         let lacks_memory = !self.io.read_ahead.can_afford(self.exchanges.open_count());
-        if is_stream || lacks_memory {
+        if !target.is_fastcgi || lacks_memory {
             backend.path.begin_stepwise(cx.driver, key);
         }
         if target.is_fastcgi {
