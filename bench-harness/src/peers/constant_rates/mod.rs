@@ -2,7 +2,8 @@
 //!
 //! One polling thread is client and backend (`probe`), and the proxies take short turns on another
 //! core (`round`). A proxy's *added* latency is its median minus that of the backend alone in the
-//! same round. The rates are shares of nginx's highest one.
+//! same round. The rates are shares of nginx's highest one, which is measured before each load,
+//! since a virtual machine's speed can change by more than the fifth that the highest share leaves.
 
 mod probe;
 mod round;
@@ -27,7 +28,6 @@ const BACKEND_TIMES: [Duration; 2] = [Duration::ZERO, Duration::from_millis(1)];
 /// A constant rate of requests, and the time that the backend takes for each.
 #[derive(Clone, Copy, Debug)]
 struct Load {
-    percent: u32,
     rate: f64,
     backend_time: Duration,
 }
@@ -53,7 +53,10 @@ impl Sample {
 
 /// All results under one load.
 struct Step {
-    load: Load,
+    percent: u32,
+    backend_time: Duration,
+    /// The rate of each round.
+    rates: Vec<f64>,
     /// The samples of each round. The last one of a round is that of the backend alone.
     rounds: Vec<Vec<Sample>>,
 }
@@ -63,7 +66,6 @@ pub(crate) struct ConstantRates {
     labels: Vec<String>,
     /// The index of [`REFERENCE`] among the proxies.
     reference: usize,
-    highest_rate: f64,
     steps: Vec<Step>,
     /// Descriptions of the disturbed measurements that were kept, because no repeat was left.
     disturbances: Vec<String>,
@@ -87,13 +89,7 @@ impl ConstantRates {
             return Err("the load generator polls, so it needs a second core".into());
         }
 
-        let mut rates = Self {
-            labels,
-            reference,
-            highest_rate: 0.0,
-            steps: Vec::new(),
-            disturbances: Vec::new(),
-        };
+        let mut rates = Self { labels, reference, steps: steps(), disturbances: Vec::new() };
 
         // The probe has its own thread, so that later benchmarks do not inherit its core.
         std::thread::scope(|scope| {
@@ -122,21 +118,23 @@ impl ConstantRates {
 
         for number in 1..=comparison.rounds {
             let mut round = Round::start(comparison, probe_core, interrupt)?;
-            if self.steps.is_empty() {
-                self.highest_rate = round.highest_rate(self.reference)?;
-                self.steps = steps(self.highest_rate);
-                note(&format!("{REFERENCE} reaches {:.0}/s", self.highest_rate));
-            }
 
             for step in &mut self.steps {
-                let mut measured = round.measure(step.load, duration)?;
+                let mut measure = || {
+                    let rate =
+                        round.highest_rate(self.reference)? * f64::from(step.percent) / 100.0;
+                    round.measure(Load { rate, backend_time: step.backend_time }, duration)
+                };
+
+                let mut measured = measure()?;
                 while let Some(disturbance) = measured.disturbance.take_if(|_| repeats > 0) {
                     note(&format!("{disturbance}; repeating the load"));
                     repeats -= 1;
-                    measured = round.measure(step.load, duration)?;
+                    measured = measure()?;
                 }
 
                 self.disturbances.extend(measured.disturbance);
+                step.rates.push(measured.rate);
                 step.rounds.push(measured.samples);
             }
 
@@ -163,6 +161,7 @@ impl ConstantRates {
             "added us",
             "ratio to nginx",
             "CPU %",
+            "CPU ratio",
         ];
 
         let mut rows = vec![head.map(str::to_owned).to_vec()];
@@ -174,22 +173,20 @@ impl ConstantRates {
         }
 
         format!(
-            "{}\nThe rates are shares of {} requests a second, which {} reached in a closed loop. \
+            "{}\nThe rates are shares of the rate that {} reached in a closed loop before each load. \
              Latencies exclude the backend's time. Rounds: {}.\n",
             markdown(&rows),
-            thousands(self.highest_rate),
             self.labels[self.reference],
             self.steps.first().map_or(0, |step| step.rounds.len())
         )
     }
 }
 
-fn steps(highest_rate: f64) -> Vec<Step> {
+fn steps() -> Vec<Step> {
     let mut steps = Vec::new();
     for backend_time in BACKEND_TIMES {
         for percent in SHARES_PERCENT {
-            let rate = highest_rate * f64::from(percent) / 100.0;
-            steps.push(Step { load: Load { percent, rate, backend_time }, rounds: Vec::new() });
+            steps.push(Step { percent, backend_time, rates: Vec::new(), rounds: Vec::new() });
         }
     }
     steps
@@ -202,6 +199,10 @@ impl Step {
         self.rounds.iter().map(added).collect()
     }
 
+    fn cpu_percent(&self, server: usize) -> Vec<f64> {
+        self.rounds.iter().map(|round| round[server].cpu_percent).collect()
+    }
+
     fn row(&self, server: usize, label: &str, reference: usize) -> Vec<String> {
         let median_of = |metric: fn(&Sample) -> f64| {
             let mut values: Vec<f64> =
@@ -210,8 +211,8 @@ impl Step {
         };
 
         let mut row = vec![
-            format!("{} ({} %)", thousands(self.load.rate), self.load.percent),
-            self.load.backend_time.as_millis().to_string(),
+            format!("{} ({} %)", thousands(median(&mut self.rates.clone())), self.percent),
+            self.backend_time.as_millis().to_string(),
             label.to_owned(),
             digits(median_of(|sample| sample.p50_us)),
             digits(median_of(|sample| sample.p99_us)),
@@ -219,7 +220,7 @@ impl Step {
 
         let is_backend = self.rounds.iter().all(|round| server == round.len() - 1);
         if is_backend {
-            row.extend(["-"; 3].map(str::to_owned));
+            row.extend(["-"; 4].map(str::to_owned));
             return row;
         }
 
@@ -227,7 +228,11 @@ impl Step {
         let ratio = Ratio::of(&self.added_us(reference), &added, CONFIDENCE);
         row.push(format!("{:.1}", median(&mut added)));
         row.push(show(&ratio.filter(|_| server != reference)));
-        row.push(format!("{:.0}", median_of(|sample| sample.cpu_percent)));
+
+        let mut cpu = self.cpu_percent(server);
+        let ratio = Ratio::of(&self.cpu_percent(reference), &cpu, CONFIDENCE);
+        row.push(format!("{:.0}", median(&mut cpu)));
+        row.push(show(&ratio.filter(|_| server != reference)));
         row
     }
 }
@@ -239,7 +244,7 @@ mod tests {
     #[test]
     fn a_sample_has_the_percentiles_and_the_share_of_a_core() {
         let mut latencies: Vec<f64> = (0..=1_000).rev().map(f64::from).collect();
-        let load = Load { percent: 10, rate: 1_001.0, backend_time: Duration::ZERO };
+        let load = Load { rate: 1_001.0, backend_time: Duration::ZERO };
 
         let sample = Sample::new(&mut latencies, Nanos(250_000_000), load);
 
@@ -251,32 +256,27 @@ mod tests {
         let round = |backend_us: f64| {
             let sample = |added_us: f64| {
                 let p50_us = backend_us + added_us;
-                Sample { p50_us, p99_us: 2.0 * p50_us, cpu_percent: 30.0 }
+                Sample { p50_us, p99_us: 2.0 * p50_us, cpu_percent: 20.0 + added_us }
             };
             [20.0, 40.0, 0.0].map(sample).to_vec()
         };
-        let mut steps = steps(4e4);
+        let mut steps = steps();
         for step in &mut steps {
+            step.rates = [500.0, 300.0, 400.0].map(|rate| rate * f64::from(step.percent)).into();
             step.rounds = [10.0, 20.0, 90.0].map(round).into();
         }
         let labels = ["Corelane", "nginx"].map(str::to_owned).into();
-        let rates = ConstantRates {
-            labels,
-            reference: 1,
-            highest_rate: 4e4,
-            steps,
-            disturbances: Vec::new(),
-        };
+        let rates = ConstantRates { labels, reference: 1, steps, disturbances: Vec::new() };
 
         let table = rates.table();
 
         assert_eq!(rates.warning(), None);
         assert_eq!(table.lines().filter(|line| line.contains(" %) | ")).count(), 18, "{table}");
         for part in [
-            "| 4,000 (10 %) | 0 | Corelane | 40.0 | 80.0 | 20.0 | 0.50 (0.50 to 0.50) | 30 |",
-            "| 20,000 (50 %) | 1 | nginx | 60.0 | 120 | 40.0 | - | 30 |",
-            "| 32,000 (80 %) | 1 | backend alone | 20.0 | 40.0 | - | - | - |",
-            "shares of 40,000 requests a second, which nginx reached",
+            "| 4,000 (10 %) | 0 | Corelane | 40.0 | 80.0 | 20.0 | 0.50 (0.50 to 0.50) | 40 | 0.67 (",
+            "| 20,000 (50 %) | 1 | nginx | 60.0 | 120 | 40.0 | - | 60 | - |",
+            "| 32,000 (80 %) | 1 | backend alone | 20.0 | 40.0 | - | - | - | - |",
+            "shares of the rate that nginx reached",
         ] {
             assert!(table.contains(part), "{part} in {table}");
         }

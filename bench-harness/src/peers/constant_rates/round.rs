@@ -19,7 +19,7 @@ const TURN_PAUSE: Duration = Duration::from_millis(3);
 /// One of the closed loops whose median is a proxy's highest rate.
 const CLOSED_TURN: Turn =
     Turn { requests: 5_000, interval: Duration::ZERO, backend_time: Duration::ZERO };
-const CLOSED_TURNS: usize = 15;
+const CLOSED_TURNS: usize = 5;
 /// Maximum share of the probe's core that other programs may take.
 const MAX_FOREIGN_PROBE_SHARE: f64 = 0.05;
 /// The same for the proxies' core. It sleeps often and briefly, so `/proc/stat` can overstate its
@@ -41,6 +41,7 @@ impl Target {
 
 /// The samples of all targets under one load.
 pub(super) struct Measured {
+    pub(super) rate: f64,
     pub(super) samples: Vec<Sample>,
     /// Describes the work of other programs, if there was too much.
     pub(super) disturbance: Option<String>,
@@ -148,7 +149,7 @@ impl<'a> Round<'a> {
             )
         });
 
-        Ok(Measured { samples, disturbance })
+        Ok(Measured { rate: load.rate, samples, disturbance })
     }
 
     fn run(&mut self, target: usize, turn: Turn) -> Result<Vec<f64>, String> {
