@@ -274,8 +274,11 @@ def jwt_checks(lab: Lab, key_server: int) -> tuple[Document, Document]:
     )
 
 
-def static_site(lab: Lab, kibibytes: Sequence[int], is_zipf: bool = False) -> Workload:
-    paths = [f"{number % 100}/{number}.bin" for number in range(len(kibibytes))]
+def static_site(lab: Lab, kibibytes: Sequence[int], is_zipf: bool = False, is_deep: bool = False) -> Workload:
+    def directory(number: int) -> str:
+        return "/".join(f"{number % 10_000:04}") if is_deep else str(number % 100)
+
+    paths = [f"{directory(number)}/{number}.bin" for number in range(len(kibibytes))]
     for path, size in zip(paths, kibibytes):
         lab.write(f"site/{path}", os.urandom(size << 10))
 
@@ -297,6 +300,16 @@ def files(lab: Lab) -> Workload:
 def files_8k(lab: Lab) -> Workload:
     """20,000 files of 8 KiB, uniform"""
     return static_site(lab, [8 for _ in lab.population(20_000)])
+
+
+def files_deep(lab: Lab) -> Workload:
+    """20,000 files of 8 KiB, four directories deep"""
+    return static_site(lab, [8 for _ in lab.population(20_000)], is_deep=True)
+
+
+def file_1k(lab: Lab) -> Workload:
+    """a file of 1 KiB"""
+    return static_site(lab, [1])
 
 
 def files_100k(lab: Lab) -> Workload:
@@ -463,7 +476,7 @@ def forward_auth(lab: Lab) -> Workload:
 ROWS: dict[str, Callable[[Lab], Workload]] = {
     row.__name__.replace("_", "-"): row
     for row in [files, cached, routes, limits, tokens, connections, production, burst]
-    + [files_8k, files_100k, file_1m, file_gzip, cached_1m, proxy_gzip, forward_auth]
+    + [files_8k, files_deep, file_1k, files_100k, file_1m, file_gzip, cached_1m, proxy_gzip, forward_auth]
 }
 
 

@@ -14,6 +14,7 @@ CACHED_RESPONSES = 120_000
 # Long enough for the trim of the heap that follows a large deletion.
 TRIM_SECONDS = 6
 CACHE = Needs(filter={"type": "Cache"})
+COMPRESSION = Needs(filter={"type": "Compression"})
 
 Prepare = Callable[[Server], Work]
 
@@ -206,9 +207,22 @@ def quic(server: Server) -> Work:
     return repeated(lambda: server.run("corelane-bench", "run", url, *options, accepted=(0, 2)))
 
 
-@neighbour("64 clients, Brotli of 6 KB", Needs(filter={"type": "Compression"}), has_control=False)
+@neighbour("64 clients, Brotli of 6 KB", COMPRESSION, has_control=False)
 def brotli(server: Server) -> Work:
     return lambda: h2load(server, "/page.json", 4000, "--h1", "-c", 64, "-H", "Accept-Encoding: br")
+
+
+@neighbour("64 clients, zstd of 1 MB", COMPRESSION, has_control=False)
+def zstd(server: Server) -> Work:
+    (server.site.folder / "large.json").write_text(json_text(1_000_000))
+    return lambda: h2load(server, "/large.json", 128, "--h1", "-c", 64, "-H", "Accept-Encoding: zstd")
+
+
+@neighbour("64 downloads after short responses")
+def after_short(server: Server) -> Work:
+    # Leaves backend connections that expect short responses.
+    h2load(server, "/small.json", 3000, "--h1", "-c", 64)
+    return lambda: h2load(server, "/large", 128, "--h1", "-c", 64)
 
 
 @neighbour("1,600 HTTP/2 streams")
