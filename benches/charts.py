@@ -103,10 +103,14 @@ def web_server_row(row: dict[str, Any]) -> str:
 
 
 def web_server_table() -> list[str]:
-    """The stored results of web_server.py, after their conditions."""
+    """The stored results of web_server.py, in a table for each build and machine."""
     rows = json.loads(WEB_SERVER.read_text()).values()
-    conditions = dict.fromkeys(row["conditions"] for row in rows)
-    return [*conditions, "", "| workload | CPU us | ratio |", "| --- | --- | --- |", *map(web_server_row, rows)]
+
+    lines = []
+    for conditions in dict.fromkeys(row["conditions"] for row in rows):
+        lines += ["", conditions, "", "| workload | CPU us | ratio |", "| --- | --- | --- |"]
+        lines += [web_server_row(row) for row in rows if row["conditions"] == conditions]
+    return lines[1:]
 
 
 def section_of(page: str, benchmark: str) -> str:
@@ -350,7 +354,8 @@ def rates_chart() -> str:
             colour = next(colour for name, colour in RATE_SERVERS.items() if row["server"].startswith(name))
             ratio = "" if row["ratio to nginx"] == "-" else f", {row['ratio to nginx'].split()[0]} of nginx"
             parts.append(f"<rect x='{left}' y='{y}' width='{width:.0f}' height='{bar_height - 2}' fill='{colour}'/>")
-            parts.append(text(left + width + 6, y + 11, f"{row['server']}: {micros:,.0f} us{ratio}"))
+            server = re.sub(r"^Corelane [\d.]+", "Corelane", row["server"])
+            parts.append(text(left + width + 6, y + 11, f"{server}: {micros:,.0f} us{ratio}"))
             y += bar_height
         y += 4
 
