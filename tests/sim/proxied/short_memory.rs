@@ -14,6 +14,8 @@ spec: {rules: [{backendRefs: [{url: 'http://10.0.0.1:80'}]}]}
 const REQUEST: &[u8] = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n";
 /// More open requests than the lowest limit affords.
 const CROWD: usize = 4;
+/// More short responses than a new backend connection receives one buffer at a time.
+const WARM_UP_RESPONSES: usize = 8;
 
 fn scene(seed: u64) -> Scene {
     let scene = Scene::configured(ROUTE, 1 << 20, seed);
@@ -42,6 +44,20 @@ fn request(scene: &mut Scene) -> (usize, usize) {
     (client, backend)
 }
 
+/// Like [`request`], but over connections that have already carried short responses.
+fn request_after_warm_up(scene: &mut Scene) -> (usize, usize) {
+    let (client, backend) = request(scene);
+
+    for _ in 0..WARM_UP_RESPONSES {
+        scene.write(backend, b"HTTP/1.1 204 No Content\r\n\r\n");
+        assert!(scene.read(client).0.starts_with(b"HTTP/1.1 204"));
+
+        scene.write(client, REQUEST);
+        assert!(scene.read(backend).0.starts_with(b"GET"));
+    }
+    (client, backend)
+}
+
 /// Sends a long response. Returns how many bytes arrive before the proxy can pause the backend.
 fn first_receive(scene: &mut Scene, backend: usize) -> usize {
     let received =
@@ -67,7 +83,7 @@ fn first_receive(scene: &mut Scene, backend: usize) -> usize {
 /// The first receives of a new and of a pooled backend connection, beside other open requests.
 fn first_receives(http_unsent: u64, seed: u64) -> [usize; 2] {
     let mut scene = scene(seed);
-    let (client, pooled) = request(&mut scene);
+    let (client, pooled) = request_after_warm_up(&mut scene);
     limit_unsent(&scene, http_unsent);
 
     for _ in 0..CROWD {
@@ -93,10 +109,13 @@ fn a_response_begins_with_one_buffer_while_the_memory_is_short() {
 }
 
 #[test]
-fn a_response_begins_with_several_buffers_while_the_memory_suffices() {
+fn only_a_pooled_connection_begins_with_several_buffers_while_the_memory_suffices() {
     for http_unsent in [0, 100 << 20] {
         let takes_several = |seed| {
-            first_receives(http_unsent, seed).iter().all(|bytes| *bytes > RECEIVE_BUFFER_BYTES)
+            let [new, pooled] = first_receives(http_unsent, seed);
+            assert_eq!(new, RECEIVE_BUFFER_BYTES, "seed {seed}");
+
+            pooled > RECEIVE_BUFFER_BYTES
         };
 
         assert!((0..64).any(takes_several), "with a limit of {http_unsent}");
@@ -107,7 +126,7 @@ fn a_response_begins_with_several_buffers_while_the_memory_suffices() {
 fn a_pooled_connection_is_not_paced_after_the_shortage() {
     let takes_several = |seed| {
         let mut scene = scene(seed);
-        let (client, pooled) = request(&mut scene);
+        let (client, pooled) = request_after_warm_up(&mut scene);
 
         // Pacing begins above 32 open requests.
         limit_unsent(&scene, 1);
