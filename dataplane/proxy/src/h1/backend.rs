@@ -253,7 +253,7 @@ impl HttpProxy {
         backend.out = out;
 
         // Many requests dial at once, and their bodies would take all receive buffers before a pause
-        // takes effect. FastCGI would stay stepwise for its one response, so only memory justifies it.
+        // takes effect. FastCGI never leaves this slower mode, so it uses it only to save memory.
         let lacks_memory = !self.io.read_ahead.can_afford(self.exchanges.open_count());
         if !target.is_fastcgi || lacks_memory {
             backend.path.begin_stepwise(cx.driver, key);
