@@ -4,6 +4,7 @@
 //! `SIM_SEEDS=7 ./test quick --in sim proxy_seeds --nocapture` repeats a seed.
 //! `request_log`, `limits` and `teardown` describe the invariants.
 
+mod backend_receives;
 mod cache;
 mod client;
 mod holdings;

@@ -11,13 +11,13 @@ kind: HTTPRoute
 metadata: {name: site}
 spec: {rules: [{backendRefs: [{url: 'http://10.0.0.1:80'}]}]}
 ";
-const REQUEST: &[u8] = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n";
+pub(super) const REQUEST: &[u8] = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n";
 /// More open requests than the lowest limit affords.
 const CROWD: usize = 4;
 /// More short responses than a new backend connection receives one buffer at a time.
 const WARM_UP_RESPONSES: usize = 8;
 
-fn scene(seed: u64) -> Scene {
+pub(super) fn scene(seed: u64) -> Scene {
     let scene = Scene::configured(ROUTE, 1 << 20, seed);
     // Like io_uring, deliver several buffers in one turn.
     scene.0.net.borrow_mut().rates.sends_at_once = false;
@@ -32,7 +32,7 @@ fn limit_unsent(scene: &Scene, http_unsent: u64) {
 }
 
 /// Sends a request over new connections. Returns those of the client and the backend.
-fn request(scene: &mut Scene) -> (usize, usize) {
+pub(super) fn request(scene: &mut Scene) -> (usize, usize) {
     let client = scene.connect();
     scene.write(client, REQUEST);
 
@@ -59,7 +59,7 @@ fn request_after_warm_up(scene: &mut Scene) -> (usize, usize) {
 }
 
 /// Sends a long response. Returns how many bytes arrive before the proxy can pause the backend.
-fn first_receive(scene: &mut Scene, backend: usize) -> usize {
+pub(super) fn first_receive(scene: &mut Scene, backend: usize) -> usize {
     let received =
         |scene: &Scene| scene.0.proxy_count("http_received_bytes", Some(("side", "upstream")));
     let before = received(scene);

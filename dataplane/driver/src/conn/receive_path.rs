@@ -90,7 +90,10 @@ impl ReceivePath {
         len: usize,
     ) {
         let is_bulk = len >= RECEIVE_BUFFER_BYTES && driver.has_free_pipe();
-        self.streak = if is_bulk == self.is_direct() { 0 } else { self.streak + 1 };
+        // A tunnel inherits the single receives of its HTTP connection, which suit no stream.
+        let suits_mode = if is_bulk { self.is_direct() } else { self.is_default() };
+        self.streak = if suits_mode { 0 } else { self.streak + 1 };
+
         if self.streak >= STREAM_STREAK {
             let is_direct = is_bulk && driver.is_plain_socket(key) && driver.is_plain_socket(to);
             self.set(

@@ -1,0 +1,27 @@
+//! How the proxy receives from an HTTP/1 backend whose data comes in small pieces.
+
+use driver::RECEIVE_BUFFER_BYTES;
+
+use super::short_memory::{first_receive, request, scene};
+
+#[test]
+fn a_tunnel_of_short_messages_ends_the_single_receives_of_its_new_connection() {
+    const UPGRADE: &str = "Connection: upgrade\r\nUpgrade: echo\r\n\r\n";
+
+    let takes_several = |seed| {
+        let mut scene = scene(seed);
+        let (client, backend) = request(&mut scene);
+        scene.write(backend, b"HTTP/1.1 204 No Content\r\n\r\n");
+
+        scene.write(client, format!("GET / HTTP/1.1\r\nHost: a\r\n{UPGRADE}").as_bytes());
+        scene.write(backend, format!("HTTP/1.1 101 Switching\r\n{UPGRADE}").as_bytes());
+        for _ in 0..8 {
+            scene.write(backend, b"ping");
+            assert!(scene.read(client).0.ends_with(b"ping"));
+        }
+
+        first_receive(&mut scene, backend) > RECEIVE_BUFFER_BYTES
+    };
+
+    assert!((0..64).any(takes_several));
+}
