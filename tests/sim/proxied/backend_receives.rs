@@ -2,7 +2,26 @@
 
 use driver::RECEIVE_BUFFER_BYTES;
 
-use super::short_memory::{first_receive, request, scene};
+use super::short_memory::{REQUEST, first_receive, request, scene};
+
+#[test]
+fn only_the_first_piece_of_an_incomplete_response_gets_a_quick_ack() {
+    let mut scene = scene(1);
+    let (client, backend) = request(&mut scene);
+
+    scene.write(backend, b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nabc");
+    assert!(scene.read(client).0.ends_with(b"abc"));
+    assert_eq!(scene.0.net.borrow().quick_acks, 0);
+
+    scene.write(client, REQUEST);
+    assert!(scene.read(backend).0.starts_with(b"GET"));
+
+    for piece in ["HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\n", "a", "bc"] {
+        scene.write(backend, piece.as_bytes());
+        assert_eq!(scene.0.net.borrow().quick_acks, 1, "after {piece:?}");
+    }
+    assert!(scene.read(client).0.ends_with(b"abc"));
+}
 
 #[test]
 fn a_tunnel_of_short_messages_ends_the_single_receives_of_its_new_connection() {

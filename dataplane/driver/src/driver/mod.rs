@@ -343,7 +343,7 @@ pub trait Driver {
         self.connect(to)
     }
 
-    /// Sends the ACK that [`Self::connect_for_request`] has delayed, and later ones as usual.
+    /// Sends an ACK that the kernel or [`Self::connect_for_request`] has delayed.
     fn end_ack_delay(&mut self, _conn: ConnKey) {}
 
     /// Like [`Self::connect`], to a Unix socket. `pinned` is a descriptor that the path refers to.

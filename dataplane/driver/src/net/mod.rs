@@ -105,7 +105,7 @@ pub fn request_socket(to: SocketAddr, waits: bool) -> io::Result<OwnedFd> {
     Ok(fd)
 }
 
-/// Ends the delay of a [`request_socket`]'s ACKs. A Unix socket has none, and rejects the option.
+/// Ends the delay of a socket's ACKs. A Unix socket has none, and rejects the option.
 pub fn end_ack_delay(fd: BorrowedFd<'_>) {
     let _ = sockopt::set_tcp_quickack(fd, true);
 }

@@ -64,6 +64,7 @@ impl HttpProxy {
                 }
             }
             State::Busy(id) | State::Connecting(id) => {
+                let is_first = response.received_bytes == 0;
                 response.received_bytes += recv_buffer.len();
                 response.remainder = recv_buffer.remainder;
                 backend.path.note_buffer(cx.driver, key);
@@ -77,6 +78,15 @@ impl HttpProxy {
                 self.parse_response(cx, key, id, &input, had_head);
                 if let Input::Copied(mut bytes, _) = input {
                     self.io.buffers.put(&mut bytes);
+                }
+
+                // A backend without TCP_NODELAY holds back the rest until its first write has an
+                // ACK, which the kernel delays by 40 ms on a reused connection.
+                if is_first
+                    && recv_buffer.remainder == Remainder::Empty
+                    && self.h1.backends.peek(key).is_some_and(|it| it.state == State::Busy(id))
+                {
+                    cx.driver.end_ack_delay(key);
                 }
             }
             State::Tunnel(id) => {

@@ -248,6 +248,10 @@ impl Driver for SimDriver {
         }
     }
 
+    fn end_ack_delay(&mut self, _: ConnKey) {
+        self.net.borrow_mut().quick_acks += 1;
+    }
+
     fn is_plain_socket(&self, _: ConnKey) -> bool {
         self.net.borrow().can_splice
     }

@@ -71,6 +71,8 @@ pub struct Net {
     pub counts: Counts,
     /// Whether the drivers offer [`crate::driver::Driver::splice`].
     pub can_splice: bool,
+    /// Calls of [`crate::driver::Driver::end_ack_delay`].
+    pub quick_acks: usize,
     /// Whether bytes on the wire may arrive during any poll, such as that of a pause.
     pub delivers_in_polls: bool,
     /// Runs whenever a driver reads the monotonic clock, to let other shards run within a turn.
@@ -128,6 +130,7 @@ impl Net {
             counts: Counts::default(),
             delivers_in_polls: false,
             can_splice: false,
+            quick_acks: 0,
             preemption: None,
             vanished: BTreeMap::new(),
             rng: Rng::new(seed),
