@@ -10,6 +10,7 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use super::address::Address;
 use super::connection::SILENCE_TIMEOUT;
 use super::expiry_hold::ExpiryHold;
+use super::flush_guard::FlushGuard;
 use super::psync::{Link, PsyncError};
 use super::replay::Replay;
 use super::server::{Info, Server};
@@ -48,13 +49,14 @@ pub fn follow(
             address.name()
         );
     }
+    let guard = FlushGuard::new(target.destination());
     let (link, len) = Link::open(address).map_err(|error| link_error(address, error))?;
     let is_stopping = stop_flag().map_err(|error| format!("cannot handle signals: {error}"))?;
     let mut source = Source { address, server, link, is_stopping };
     let mut hold = ExpiryHold::default();
-    let followed = source
-        .copy_keys(len, target, &mut hold, left_out)
-        .and_then(|db| source.repeat_writes(Replay::new(target.destination(), &mut hold, db)));
+    let followed = source.copy_keys(len, target, &mut hold, left_out).and_then(|db| {
+        source.repeat_writes(Replay::new(target.destination(), &mut hold, guard, db))
+    });
     drop(source);
     let released = hold.release(target.destination().address()).map_err(|error| {
         format!("{error}\nimported keys lack their expiry times; empty the target and start again")

@@ -14,6 +14,7 @@ mod connection;
 pub mod counts;
 pub mod destination;
 mod expiry_hold;
+mod flush_guard;
 pub mod follow;
 mod keys;
 mod psync;

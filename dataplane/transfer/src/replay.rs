@@ -7,6 +7,7 @@ use shards::command::{OwnedArgs, lookup, resolve};
 
 use super::destination::{Destination, Unit};
 use super::expiry_hold::ExpiryHold;
+use super::flush_guard::{FlushGuard, is_flush};
 use super::psync::PsyncError;
 use crate::restore::rewrite::client_commands;
 use crate::restore::words::{Words, is, is_any, number};
@@ -24,6 +25,7 @@ fn slots(command: &Words) -> Vec<SlotId> {
 pub(super) struct Replay<'a> {
     pub(super) destination: &'a mut Destination,
     hold: &'a mut ExpiryHold,
+    guard: FlushGuard,
     /// The database that the replication stream has selected.
     db: u32,
     units: Vec<Unit>,
@@ -36,11 +38,17 @@ pub(super) struct Replay<'a> {
 
 impl<'a> Replay<'a> {
     /// Creates a replay of a stream that starts in database `db`.
-    pub(super) fn new(destination: &'a mut Destination, hold: &'a mut ExpiryHold, db: u32) -> Self {
+    pub(super) fn new(
+        destination: &'a mut Destination,
+        hold: &'a mut ExpiryHold,
+        guard: FlushGuard,
+        db: u32,
+    ) -> Self {
         destination.needs_order = true;
         Self {
             destination,
             hold,
+            guard,
             db,
             units: Vec::new(),
             expiry_changes: Vec::new(),
@@ -52,6 +60,9 @@ impl<'a> Replay<'a> {
     /// split into single commands.
     pub(super) fn add(&mut self, commands: Vec<Words>) -> Result<(), String> {
         let mut commands: Vec<Words> = commands.into_iter().flat_map(client_commands).collect();
+        if let Some(flush) = commands.iter().find(|command| is_flush(command)) {
+            self.check_flush(flush)?;
+        }
         commands.iter_mut().for_each(|command| self.hold.apply(command));
         while commands.first().is_some_and(|command| is(command, "SELECT")) {
             self.select(&commands.remove(0))?;
@@ -86,6 +97,19 @@ impl<'a> Replay<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Applies the earlier writes, and fails if `command` could delete what this import has not copied.
+    fn check_flush(&mut self, command: &Words) -> Result<(), String> {
+        self.flush()?;
+
+        self.guard.check(self.destination).map_err(|refusal| {
+            format!(
+                "the source has run {}, which is not replayed, because {refusal}. The target keeps its \
+                 keys, and lacks all later writes",
+                String::from_utf8_lossy(&command.join(&b' ')).to_uppercase()
+            )
+        })
     }
 
     fn push(&mut self, slot: Option<SlotId>, commands: Vec<Words>) {

@@ -12,6 +12,7 @@ use store::rdb::Entry;
 
 use super::destination::{Destination, Unit};
 use super::expiry_hold::ExpiryHold;
+use super::flush_guard::announce;
 use super::server::Server;
 use crate::counts::keys as counted;
 use crate::now;
@@ -73,6 +74,7 @@ impl Target {
         on_existing: OnExisting,
     ) -> Result<Self, String> {
         destination.select(db.unwrap_or(0))?;
+        destination.servers().into_iter().try_for_each(announce)?;
         let evicted_before =
             destination.servers().into_iter().map(evicted_keys).collect::<Result<_, _>>()?;
         let limits = destination.servers().into_iter().map(Server::max_argument_bytes);

@@ -187,6 +187,31 @@ fn keys_and_fields_that_are_renewed_late_do_not_expire() {
 
 #[test]
 #[ignore = "ci: needs Valkey"]
+fn a_flush_is_replayed_only_onto_the_keys_of_its_own_import() {
+    let sources = [(); 2].map(|()| Peer::start_with(Kind::Valkey, &NO_DELAY));
+    let mut client = Client::connect(sources[0].addr);
+    let node = Node::start_with(Options::default());
+    let expect_refusal = |mut follower: Follower, client: &mut Client| {
+        client.call("FLUSHDB");
+        assert_eq!(follower.child.wait().expect("a status").code(), Some(1));
+        assert_eq!(node.client().call("EXISTS kept"), Value::Int(1));
+    };
+
+    let follower = Follower::start(sources[0].addr, node.resp);
+    run_all(&mut client, &["SET flushed 1", "FLUSHALL", "SET kept 1"]);
+    eventually("the writes arrive", SOON, || node.client().call("EXISTS kept") == Value::Int(1));
+    assert_eq!(node.client().call("DBSIZE"), Value::Int(1));
+
+    // Another import has come and gone.
+    Follower::start(sources[1].addr, node.resp).finish();
+    expect_refusal(follower, &mut client);
+
+    // The target has begun with a key.
+    expect_refusal(Follower::start(sources[0].addr, node.resp), &mut client);
+}
+
+#[test]
+#[ignore = "ci: needs Valkey"]
 fn a_failed_import_leaves_the_real_expiry_times() {
     let (source, node) =
         (Peer::start_with(Kind::Valkey, &NO_DELAY), Node::start_with(Options::default()));
