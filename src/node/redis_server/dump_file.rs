@@ -163,6 +163,11 @@ impl DumpWriter {
             saves.end(saved.is_ok().then_some(0), now());
             saved_at = Instant::now();
             if exits {
+                if saved.is_ok()
+                    && let Err(error) = self.copies.record_final_dump()
+                {
+                    tracing::warn!("{error}");
+                }
                 self.has_failed_at_exit.store(saved.is_err(), Ordering::Release);
                 return self.exit(saved.is_ok());
             }
@@ -191,7 +196,7 @@ impl DumpWriter {
 
     fn exit(&self, has_saved: bool) {
         if has_saved {
-            // A drain would run the paused writes, which the file lacks.
+            // The pause could end during a drain, and the file would lack those writes.
             let shards = self.shards.iter().zip(&self.wakers);
             shards.for_each(|(shard, waker)| shard.order(RunState::Stop, waker));
         } else {

@@ -47,6 +47,8 @@ pub(super) struct Inventory {
     pub(super) is_from_redis: Option<bool>,
     /// The `dbfilename` of the last server with this data directory.
     pub(super) dump_name: Option<String>,
+    /// Whether that server has written all its keys to `dbfilename` as it stopped.
+    pub(super) has_final_dump: bool,
 }
 
 impl Inventory {

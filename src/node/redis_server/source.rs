@@ -18,6 +18,8 @@ pub(super) enum Directory {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FileState {
     Missing,
+    /// The RDB file is missing, although the last server has written it as it stopped.
+    Removed,
     /// The data directory has its keys, or newer ones.
     Own,
     /// Another program has put it there since the last start.
@@ -42,6 +44,8 @@ pub(super) enum Source {
     Files(Format),
     /// These files and the data directory differ, and either could be meant.
     Ambiguous(Format),
+    /// The server starts without keys.
+    Empty,
     /// No copy can be trusted.
     None,
 }
@@ -53,7 +57,7 @@ pub(super) fn choose(
     dump: FileState,
 ) -> Source {
     let aof = if appendonly { aof } else { FileState::Missing };
-    let has_dump = dump != FileState::Missing;
+    let has_dump = !matches!(dump, FileState::Missing | FileState::Removed);
     match (directory, aof) {
         (Directory::EarlierRelease, _) => Source::Directory,
         // The journal in the archive of a running server can be incomplete, unlike its dump.
@@ -69,6 +73,7 @@ pub(super) fn choose(
             Source::Ambiguous(Format::Dump)
         }
         (Directory::Used, _) if dump == FileState::Foreign => Source::Files(Format::Dump),
+        (Directory::Used, _) if dump == FileState::Removed && !appendonly => Source::Empty,
         (Directory::Unused | Directory::Used, _) => Source::Directory,
     }
 }
@@ -76,7 +81,7 @@ pub(super) fn choose(
 #[cfg(test)]
 mod tests {
     use super::Directory::{EarlierRelease, Mixed, Unpacked, Unused, Used};
-    use super::FileState::{Foreign, Missing, Own, Unrelated};
+    use super::FileState::{Foreign, Missing, Own, Removed, Unrelated};
     use super::Format::{AppendOnly, Dump};
     use super::*;
 
@@ -85,6 +90,9 @@ mod tests {
         for (situation, (directory, appendonly, aof, dump), source) in [
             ("a restart", (Used, true, Own, Own), Source::Directory),
             ("deleted files", (Used, true, Missing, Missing), Source::Directory),
+            ("a deleted dump", (Used, false, Missing, Removed), Source::Empty),
+            ("the same with appendonly", (Used, true, Missing, Removed), Source::Directory),
+            ("the same after a crash", (Used, false, Missing, Missing), Source::Directory),
             ("the first start", (Unused, true, Foreign, Foreign), Source::Files(AppendOnly)),
             ("the same without appendonly", (Unused, false, Foreign, Foreign), Source::Files(Dump)),
             ("a deleted directory", (Unused, true, Own, Own), Source::Files(Dump)),

@@ -15,6 +15,8 @@ use super::dump_history::{DumpHistory, dialect_of, fingerprint, is_same_server};
 use super::inventory::{AofUse, Inventory, is_used};
 use super::source::{Directory, FileState, Format, Source, choose};
 
+const RESTORED: &str = "a backup is restored";
+
 /// Why a start cannot decide on its keys.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CopyError {
@@ -105,7 +107,15 @@ impl StoredCopies {
                 owner.display()
             );
         }
-        let dump_state = self.dump.state().map_err(at(dump_path))?;
+        let dump_state = match self.dump.state().map_err(at(dump_path))? {
+            FileState::Missing if inventory.has_final_dump => FileState::Removed,
+            FileState::Foreign if inventory.has_final_dump && state == Directory::Used => {
+                // Removing a backup that fails to load must bring the previous keys back.
+                Inventory::update(dir, |it| it.has_final_dump = false).map_err(at(dir))?;
+                FileState::Foreign
+            }
+            dump_state => dump_state,
+        };
         match choose(state, appendonly, aof, dump_state) {
             Source::Files(Format::Dump) => Ok(Some(dump)),
             Source::Files(format) => match self.earlier_successor(dir) {
@@ -124,7 +134,12 @@ impl StoredCopies {
                 self.other_owner(dir).unwrap_or_else(|| self.aof.location()),
             )),
             Source::None => Err(CopyError::Mixed(dir.into())),
-            Source::Archive => move_aside(&inventory, dir).map(|()| None),
+            Source::Archive => move_aside(&inventory, dir, RESTORED).map(|()| None),
+            Source::Empty => {
+                let cause =
+                    format!("{} was removed, so the server starts empty", dump_path.display());
+                move_aside(&Inventory::default(), dir, &cause).map(|()| None)
+            }
             Source::Directory => {
                 if dump_state == FileState::Own && !appendonly && self.dump.is_touched() {
                     tracing::warn!(
@@ -200,7 +215,7 @@ impl StoredCopies {
     /// Empties the data directory for the keys of `files`. Its own ones move to another directory.
     pub(super) fn make_room(&self, files: &FilesToLoad) -> Result<(), CopyError> {
         let Some(dir) = &self.directory else { return Ok(()) };
-        move_aside(&Inventory::default(), dir)?;
+        move_aside(&Inventory::default(), dir, RESTORED)?;
         // Without an inventory, an interrupted start would look like one of an earlier release.
         let dialect = dialect_of(&files.paths[0]);
         let updated = Inventory::update(dir, |it| {
@@ -227,7 +242,20 @@ impl StoredCopies {
             false => AofUse::Off,
         };
         let dump_name = self.dump.path().file_name().map(|it| it.to_string_lossy().into_owned());
-        Inventory::update(dir, |it| (it.aof, it.dump_name) = (aof, dump_name)).map_err(at(dir))
+        let updated = Inventory::update(dir, |it| {
+            it.aof = aof;
+            it.dump_name = dump_name;
+            it.has_final_dump = false;
+        });
+        updated.map_err(at(dir))
+    }
+
+    /// Records that the RDB file has all keys, and that the server takes no further write.
+    pub(super) fn record_final_dump(&self) -> Result<(), CopyError> {
+        let Some(dir) = self.directory.as_ref().filter(|_| !self.lacks_inventory()) else {
+            return Ok(());
+        };
+        Inventory::update(dir, |it| it.has_final_dump = true).map_err(at(dir))
     }
 
     fn guard_aof(&self, dir: &Path) -> Result<(), CopyError> {
@@ -306,10 +334,8 @@ fn directory_state(dir: &Path) -> io::Result<(Directory, Inventory)> {
     Ok((state, inventory.unwrap_or_default()))
 }
 
-fn move_aside(kept: &Inventory, dir: &Path) -> Result<(), CopyError> {
+fn move_aside(kept: &Inventory, dir: &Path, cause: &str) -> Result<(), CopyError> {
     let aside = kept.move_others_aside(dir).map_err(at(dir))?;
-    aside.inspect(|it| {
-        tracing::warn!("a backup is restored; the previous keys stay in {}", it.display())
-    });
+    aside.inspect(|it| tracing::warn!("{cause}; the previous keys stay in {}", it.display()));
     Ok(())
 }

@@ -199,6 +199,27 @@ fn a_shutdown_writes_the_dump_if_there_are_save_points() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
+fn a_server_starts_empty_only_if_the_dump_of_a_clean_stop_is_gone() {
+    let dir = Folder::new();
+    let socket = dir.path("resp.sock");
+    fs::write(&socket, "").expect("an empty file, as from mktemp");
+    let args = ["--unixsocket", socket.to_str().expect("a path")];
+
+    let mut server = Server::corelane(&dir, &args);
+    for (stop, keys) in [("SHUTDOWN", 0), ("SHUTDOWN NOSAVE", 1)] {
+        server.run(&["SET key 1", "SAVE"]);
+        server.client.send(format!("{stop}\r\n").as_bytes());
+        eventually("the server exits", LIMIT, || server.process.has_exited());
+        fs::remove_file(dir.path("dump.rdb")).expect("a dump");
+
+        server = Server::corelane(&dir, &args);
+        assert_eq!(server.client.call("DBSIZE").int(), keys, "{stop}");
+    }
+    assert!(dir.path("corelane-data/dump.rdb.replaced").exists());
+}
+
+#[test]
 fn a_failed_last_save_shows_in_the_exit_status() {
     let dir = Folder::new();
     let mut server = Server::corelane(&dir, &[]);
