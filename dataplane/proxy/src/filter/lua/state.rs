@@ -97,9 +97,11 @@ pub(super) struct Run {
 
 impl Run {
     /// Postpones the deadline of a script that may call commands by the growth of `cache_delay`.
+    /// A filter with `failOpen` prefers passing the request to waiting.
     pub(super) fn follow_cache_delay(&mut self, cache_delay: Nanos) {
         if let Some(before) = self.cache_delay.replace(cache_delay)
             && self.filter.user.is_some()
+            && !self.filter.fails_open
         {
             self.deadline = self.deadline.after(cache_delay.since(before));
         }
