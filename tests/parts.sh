@@ -12,7 +12,7 @@ readonly CI_TIER=(
     "scripts         linters for shell, Python and JavaScript; types and built files of the console"
     "dependencies    licences, sources and bans"
     "unit            slow tests of the crates and simulators; a sample of the exhaustive ones"
-    "external        tests of the crates that need other programs"
+    "external        tests of the crates that need other programs; a sample of the gaps between polls"
     "models          all interleavings of rings, doorbells and publication"
     "sanitizer       data races and memory errors in the same"
     "black-box       the binary with real clients and peers; tests about sockets on both drivers"
@@ -131,7 +131,10 @@ run_unit() {
     CORELANE_SAMPLE=$CI_SAMPLE CORELANE_TESTS="$basic sampled slow" tests unit "${CARGO_TEST[@]}" "${CRATE_TESTS[@]}"
 }
 
-run_external() { CORELANE_TESTS=external tests external "${CARGO_TEST[@]}" "${CRATE_TESTS[@]}"; }
+run_external() {
+    CORELANE_TESTS=external tests external "${CARGO_TEST[@]}" "${CRATE_TESTS[@]}"
+    step "a sample of the gaps" "$CARGO_TARGET_DIR/debug/corelane-bench" counts --gaps --sample --shards 1
+}
 
 # A separate build, since loom replaces the atomics.
 run_models() {

@@ -7,7 +7,7 @@ use clap::builder::PossibleValuesParser;
 
 use crate::counts::{
     self, Baseline, Build, CASES, Case, CountError, GapRun, MAX_GAP, OTHER_CASES, Row,
-    SHARD_COUNTS, TOLERANCE,
+    SAMPLE_ELEMENTS, SHARD_COUNTS, TOLERANCE,
 };
 use crate::verdict::Verdict;
 
@@ -32,8 +32,11 @@ pub(crate) struct CountsOptions {
     /// Check the instructions between two polls while Redis commands run on large operands [default: all commands].
     #[arg(long, value_name = "COMMAND", num_args = 0.., conflicts_with_all = ["cases", "update"])]
     gaps: Option<Vec<String>>,
+    /// Check only a few commands, with short pauses and small operands. Any build will do.
+    #[arg(long, requires = "gaps")]
+    sample: bool,
     /// The number of elements in these operands.
-    #[arg(long, value_name = "N", default_value_t = 50_000, requires = "gaps", value_parser = clap::value_parser!(u32).range(1_000..=500_000))]
+    #[arg(long, value_name = "N", default_value_t = 50_000, default_value_if("sample", "true", SAMPLE_ELEMENTS), requires = "gaps", value_parser = clap::value_parser!(u32).range(1_000..=500_000))]
     elements: u32,
     /// Run the request in this process, with so many shards.
     #[arg(long, hide = true, value_name = "SHARDS")]
@@ -93,7 +96,13 @@ impl CountsOptions {
             std::env::temp_dir().join(format!("corelane-bench-{:x}", fastrand::u64(..)));
         let profiles = self.profiles.as_ref().unwrap_or(&temporary);
         if let Some(shards) = self.child {
-            let run = GapRun { commands, elements: self.elements, shards, profiles };
+            let run = GapRun {
+                commands,
+                is_sample: self.sample,
+                elements: self.elements,
+                shards,
+                profiles,
+            };
             outln!("{}", serde_json::json!(run.run_as_child()?));
             return Ok(Verdict::Valid);
         }
@@ -110,7 +119,7 @@ impl CountsOptions {
         }
 
         outln!("\nCases with a gap of more than {MAX_GAP} instructions: {failures}");
-        if let Err(error) = Build::current() {
+        if let (false, Err(error)) = (self.sample, Build::current()) {
             outln!("The limit does not apply: {error}");
         }
         Ok(Verdict::ThresholdMissed)
@@ -124,7 +133,13 @@ impl CountsOptions {
     ) -> Result<(String, usize), CountError> {
         let gaps = std::thread::scope(|scope| {
             let start = |&shards: &u16| {
-                let run = GapRun { commands, elements: self.elements, shards, profiles };
+                let run = GapRun {
+                    commands,
+                    is_sample: self.sample,
+                    elements: self.elements,
+                    shards,
+                    profiles,
+                };
                 scope.spawn(move || run.count())
             };
             let threads: Vec<_> = self.shard_counts().iter().map(start).collect();

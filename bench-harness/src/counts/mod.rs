@@ -19,7 +19,7 @@ use cases::Size;
 
 pub(crate) use baseline::{Baseline, Build, TOLERANCE};
 pub(crate) use cases::{CASES, Case, OTHER_CASES, SHARD_COUNTS};
-pub(crate) use gaps::{GapRun, MAX_GAP, judge};
+pub(crate) use gaps::{GapRun, MAX_GAP, SAMPLE_ELEMENTS, judge};
 
 /// The work of the shards for one request.
 #[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]

@@ -47,6 +47,11 @@ impl VirtualCluster {
         self.nodes.iter_mut().for_each(|node| node.set_timing(timing));
     }
 
+    /// Changes the estimated time after which commands are paused.
+    pub fn set_quota_time(&mut self, time: Nanos) {
+        self.nodes.iter_mut().for_each(|node| node.set_quota_time(time));
+    }
+
     /// Makes callgrind count the shards' instructions from now on. It must have been started with
     /// `--instr-atstart=no --collect-atstart=no`. Without callgrind this has no effect.
     pub fn count_instructions(&mut self) {

@@ -75,6 +75,10 @@ impl VirtualNode {
         self.shards.machine.borrow_mut().meter.set_timing(timing);
     }
 
+    pub(crate) fn set_quota_time(&mut self, time: Nanos) {
+        self.shards.loops.iter_mut().for_each(|shard| shard.set_quota_time(time));
+    }
+
     pub(crate) fn count_instructions(&mut self) {
         self.shards.machine.borrow_mut().meter.count_instructions();
     }

@@ -39,6 +39,8 @@ pub(super) struct Template {
 #[derive(Debug)]
 pub(super) struct Case {
     pub(super) line: usize,
+    /// Whether `--sample` runs the case.
+    pub(super) is_sampled: bool,
     pub(super) preparation: Vec<Template>,
     pub(super) measured: Vec<Template>,
 }
@@ -100,9 +102,16 @@ impl Case {
         let templates = |text: &str| -> Result<Vec<_>, _> {
             text.split(" ; ").filter(|it| !it.is_empty()).map(Template::parse).collect()
         };
+        let sampled = text.strip_prefix("sample ");
+        let text = sampled.unwrap_or(text);
         let (preparation, measured) = text.split_once(" => ").unwrap_or(("", text));
 
-        Ok(Self { line, preparation: templates(preparation)?, measured: templates(measured)? })
+        Ok(Self {
+            line,
+            is_sampled: sampled.is_some(),
+            preparation: templates(preparation)?,
+            measured: templates(measured)?,
+        })
     }
 
     /// Whether the case measures a command, such as `get` or `client|list`.
@@ -207,6 +216,18 @@ mod tests {
         let is_missing = |name| names.contains(&name);
         assert!(["set", "getex", "client|kill"].into_iter().all(is_missing));
         assert!(!["get", "client|list", "acl|cat"].into_iter().any(is_missing));
+    }
+
+    #[test]
+    fn a_new_command_is_in_the_sample() {
+        /// Commands that only the full run measures. Raise this only after such a run has passed.
+        const MAX_UNSAMPLED: usize = 308;
+
+        let mut catalogue = Catalogue::read().unwrap();
+        catalogue.cases.retain(|case| case.is_sampled);
+
+        let unsampled = catalogue.missing_commands().len();
+        assert_eq!(unsampled, MAX_UNSAMPLED, "begin the case of a new command with `sample`");
     }
 
     #[test]

@@ -11,6 +11,7 @@ use std::process::Stdio;
 use std::rc::Rc;
 
 use serde::{Deserialize, Serialize};
+use shards::time::Nanos;
 use virtual_node::NodeError;
 
 use super::{CountError, valgrind};
@@ -23,6 +24,11 @@ pub(crate) use catalogue::CatalogueError;
 
 /// Maximum instructions between two polls.
 pub(crate) const MAX_GAP: u64 = 2_000_000;
+/// The sample pauses commands after this estimated time, so that an unoptimised build keeps the limit,
+/// and small operands show a missing yield point.
+const SAMPLE_QUOTA: Nanos = Nanos(20_000);
+/// The default size of the sample's operands.
+pub(crate) const SAMPLE_ELEMENTS: &str = "5000";
 /// Gaps that are listed although they are within the limit.
 const LISTED_GAPS: usize = 10;
 /// Valgrind counts each byte of `rep movsb` and `rep stosb` as an instruction, so glibc must not use them.
@@ -34,6 +40,8 @@ const GLIBC_TUNABLES: &str =
 pub(crate) struct GapRun<'a> {
     /// Only the cases that measure one of these commands run, or all if there is none.
     pub(crate) commands: &'a [String],
+    /// Whether only the cases of the sample run.
+    pub(crate) is_sample: bool,
     pub(crate) elements: u32,
     pub(crate) shards: u16,
     /// The directory for callgrind's profiles.
@@ -65,6 +73,7 @@ impl GapRun<'_> {
             .args(["counts", "--child", &self.shards.to_string()])
             .args(["--elements", &self.elements.to_string(), "--profiles"])
             .arg(self.profiles)
+            .args(self.is_sample.then_some("--sample"))
             .arg("--gaps")
             .args(self.commands)
             .env("GLIBC_TUNABLES", GLIBC_TUNABLES)
@@ -125,11 +134,16 @@ impl GapRun<'_> {
         let mut session = Session::start(self.shards, self.elements as usize).map_err(failed)?;
 
         session.run(&catalogue.fixtures).map_err(failed)?;
+        if self.is_sample {
+            session.cluster.set_quota_time(SAMPLE_QUOTA);
+        }
         Ok(session)
     }
 
     fn cases(self, catalogue: &Catalogue) -> impl Iterator<Item = &Case> {
-        catalogue.cases.iter().filter(move |case| {
+        let cases = catalogue.cases.iter().filter(move |case| case.is_sampled || !self.is_sample);
+
+        cases.filter(move |case| {
             self.commands.is_empty() || self.commands.iter().any(|name| case.measures(name))
         })
     }
