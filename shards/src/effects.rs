@@ -87,6 +87,8 @@ pub enum Slow {
     Denied(Box<LogEntry>),
     /// A line for the node's log, which the client's shard writes.
     Audit(Box<AuditEntry>),
+    /// A warning for the node's log.
+    Warning(String),
 }
 
 /// A command that has flushed keys, or changed users or settings.

@@ -69,6 +69,9 @@ pub struct Publication {
     pub payload: Arc<[u8]>,
     /// Whether the node itself has published the message, as a keyspace notification.
     pub is_key_event: bool,
+    /// Whether a client of this node has sent the message as a command of its own, so that it can be
+    /// held for a slow subscriber. Scripts, transactions and key events cannot.
+    pub is_direct: bool,
     /// For a keyspace notification, the shard that owns the key. Where each shard has its own Redis
     /// Cluster port, only clients of that shard's port get the notification. `None` reaches all ports.
     pub key_owner: Option<ShardId>,
@@ -298,6 +301,7 @@ mod tests {
             channel,
             payload: b"hi"[..].into(),
             is_key_event: false,
+            is_direct: true,
             key_owner: None,
         }
     }

@@ -6,6 +6,7 @@
 
 mod client_memory;
 pub(crate) mod config_file;
+mod ineffective;
 pub mod lasting;
 mod parameters;
 pub mod proxied;

@@ -261,6 +261,32 @@ fn pauses_do_not_count_as_the_time_of_a_command() {
 }
 
 #[test]
+fn a_transaction_or_script_sees_one_time() {
+    let transaction = format!("MULTI\r\nTIME\r\n{SORT}TIME\r\nEXEC\r\n");
+    let script = "EVAL \"local t = redis.call('TIME') redis.call('SORT', 'b', 'LIMIT', 0, 1) \
+                  return {t, redis.call('TIME')}\" 0\r\n";
+
+    for commands in [&transaction, script] {
+        let mut scene = Scene::limited(1);
+        let before = scene.now();
+        let replies = scene.run(commands, &[], Nanos::SECOND).replies;
+        assert!(scene.now().since(before) >= Nanos::SECOND);
+
+        let last_time = &replies[replies.rfind("*2\r\n").unwrap()..];
+        assert_eq!(replies.matches(last_time).count(), 2, "{replies}");
+    }
+}
+
+#[test]
+fn a_client_is_not_idle_while_its_long_command_runs() {
+    let mut scene = Scene::limited(1);
+    assert_eq!(scene.ask("CONFIG SET timeout 1\r\n"), "+OK\r\n");
+
+    let replies = scene.run(&format!("{SORT}PING\r\n"), &[], Nanos::SECOND).replies;
+    assert_eq!(replies, format!("{SORTED}+PONG\r\n"));
+}
+
+#[test]
 fn completed_sends_are_yield_points() {
     const SUBSCRIBERS: u64 = 50;
     let mut scene = Scene::limited(1);

@@ -8,8 +8,8 @@ use raft::NodeId;
 use super::member::{CACHE_STATUS, ClusterError, FAILOVER, Member, SHORT};
 use crate::placement::CacheStatus;
 
-/// How long `corelane cluster failover` waits for the new primary. The data plane abandons a failover
-/// that has not begun after 3 s, and drains its clients for up to 4 s.
+/// How long `corelane cluster failover` waits for the new primary. The data plane waits up to 4 s for
+/// scripts, drains its clients for up to 4 s, and takes up to 3 s to hand over.
 const TIMEOUT: Duration = Duration::from_secs(12);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -31,6 +31,16 @@ pub(super) enum FailoverError {
     )]
     TimedOut,
     #[error(
+        "the failover is cancelled, because a script or command on node {0} has not ended within 4 s; \
+         that node is still the primary. End the script with SCRIPT KILL, and try again"
+    )]
+    Cancelled(NodeId),
+    #[error(
+        "node {0} is the primary, but it has taken over unplanned, so commands may have taken effect \
+         without a reply"
+    )]
+    Unplanned(NodeId),
+    #[error(
         "node {primary} is the primary, but the last commands of {clients} client(s) may have \
          taken effect without a reply"
     )]
@@ -40,7 +50,9 @@ pub(super) enum FailoverError {
 impl From<FailoverError> for ClusterError {
     fn from(error: FailoverError) -> Self {
         match error {
-            FailoverError::LostReplies { .. } => Self::Harmful(error.to_string()),
+            FailoverError::LostReplies { .. } | FailoverError::Unplanned(_) => {
+                Self::Harmful(error.to_string())
+            }
             _ => Self::Failed(error.to_string()),
         }
     }
@@ -74,6 +86,7 @@ impl Member {
         }
         let members = self.group.status().members;
         let address = |node: NodeId| (node, members.get(&node).map_or("", String::as_str));
+        let cancelled_before = self.cancelled_failovers(address(old.primary)).await;
         if old.primary == self.id() {
             self.request_failover(successor);
         } else {
@@ -89,7 +102,13 @@ impl Member {
         while Instant::now() < deadline {
             tokio::time::sleep(POLL_INTERVAL).await;
             let mut sets = self.replica_map().into_iter().flat_map(|map| map.sets);
-            let Some(new) = sets.find(is_wanted) else { continue };
+            let Some(new) = sets.find(is_wanted) else {
+                let cancelled = self.cancelled_failovers(address(old.primary)).await;
+                if cancelled_before.is_some() && cancelled > cancelled_before {
+                    return Err(FailoverError::Cancelled(old.primary));
+                }
+                continue;
+            };
 
             let status = self.cache_status_of(address(new.primary)).await;
             if status.is_some_and(|status| status.primary == Some(new.primary)) {
@@ -100,7 +119,7 @@ impl Member {
     }
 
     /// Asks the `former` primary whether its handover to the set `new` has left commands in doubt.
-    /// Only a known loss is an error: the failover is complete, and must not be repeated.
+    /// Its silence is no error: the failover is complete, and must not be repeated.
     async fn check_replies(
         &self,
         former: (NodeId, &str),
@@ -108,11 +127,7 @@ impl Member {
     ) -> Result<(), FailoverError> {
         let primary = new.primary;
         if !new.is_handover {
-            tracing::warn!(
-                "node {primary} has taken over unplanned, so commands may have taken effect \
-                 without a reply"
-            );
-            return Ok(());
+            return Err(FailoverError::Unplanned(primary));
         }
 
         let deadline = Instant::now() + TIMEOUT;
@@ -129,6 +144,11 @@ impl Member {
 
         tracing::warn!("the former primary has not confirmed that its clients have their replies");
         Ok(())
+    }
+
+    /// The number of failovers that `node` has cancelled; `None` if it does not respond.
+    async fn cancelled_failovers(&self, node: (NodeId, &str)) -> Option<u64> {
+        Some(self.cache_status_of(node).await?.cancelled_failovers.unwrap_or(0))
     }
 
     async fn cache_status_of(&self, node: (NodeId, &str)) -> Option<CacheStatus> {

@@ -62,6 +62,9 @@ pub struct CacheStatus {
     /// have taken effect without a reply.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unanswered_clients: Option<u64>,
+    /// Requested failovers that the node has cancelled, because a script or command did not end in time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cancelled_failovers: Option<u64>,
     /// The RDB file with the keys that the node had before it became a replica.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub saved_keys: Option<String>,

@@ -48,6 +48,10 @@ const MAX_FRONT_TIME: Nanos = Nanos(6 * Nanos::MILLISECOND.0);
 /// Most time that one event of the front explains. The send of a response often lets its receiver
 /// preempt the shard.
 const MAX_EVENT_TIME: Nanos = Nanos(100_000);
+/// How much more time than a paused command the front may take before both get the same.
+const MAX_FRONT_LEAD: Nanos = Nanos(20 * Nanos::MILLISECOND.0);
+/// [`quota::begin_part`] grants one part in this many of its argument.
+const PART_DIVISOR: u64 = 3;
 
 /// A shard's [`Front`], with all that it needs to run.
 pub(super) struct SharedFront<D> {
@@ -79,6 +83,39 @@ struct Pauses {
     has_paused: bool,
     /// A failure of the driver, which ends the shard after the turn.
     error: Option<io::Error>,
+    share: TimeShare,
+}
+
+/// Gives paused work half of a shard whose front is always busy. A burst of requests changes nothing,
+/// so that a lightly loaded proxy never waits longer than one ordinary quota.
+#[derive(Default)]
+struct TimeShare {
+    /// How much more time the pauses have taken than the work.
+    front_lead: Nanos,
+    /// The thread's CPU time at the end of the last pause.
+    resumed_at: Nanos,
+}
+
+/// One round of the front.
+#[derive(Clone, Copy)]
+struct Round {
+    duration: Nanos,
+    cpu_before: Nanos,
+    cpu_after: Nanos,
+}
+
+impl TimeShare {
+    /// Records a pause. Returns the time that the work is owed next, if the front is ahead.
+    fn record(&mut self, round: Round) -> Option<Nanos> {
+        // The receiver of a response often preempts the shard. Much more than that is no work of the front.
+        let front_time = round.duration.min(Nanos(2 * round.cpu_after.since(round.cpu_before).0));
+        let work_time = round.cpu_before.since(self.resumed_at);
+
+        self.front_lead = self.front_lead.since(work_time).after(front_time);
+        self.resumed_at = round.cpu_after;
+
+        (self.front_lead > MAX_FRONT_LEAD.max(Nanos(2 * front_time.0))).then_some(front_time)
+    }
 }
 
 impl<D: Driver> SharedFront<D> {
@@ -191,7 +228,8 @@ impl<D: Driver> SharedFront<D> {
     ) -> io::Result<R> {
         self.driver.expect_pauses(self.state.borrow().front.is_in_use);
         let scripts_delayed_until = begun.after(COUNTED_TURN_TIME);
-        let mut pauses = Pauses { scripts_delayed_until, has_paused: false, error: None };
+        let share = TimeShare::default();
+        let mut pauses = Pauses { scripts_delayed_until, has_paused: false, error: None, share };
 
         let result = quota::with_pause(&mut || self.pause(&mut pauses), work);
         if pauses.has_paused {
@@ -222,10 +260,13 @@ impl<D: Driver> SharedFront<D> {
     /// Runs one round of the front, and returns how long that took.
     #[cold]
     fn pause(&self, pauses: &mut Pauses) -> Nanos {
+        let handle = &self.node[usize::from(self.shard.0)];
         if pauses.error.is_some() || !self.can_pause() {
+            self.driver.try_now().into_iter().for_each(|now| handle.clock.record(now.mono));
             return Nanos(0);
         }
 
+        let cpu_before = self.driver.borrow().cpu_time();
         let began = self.driver.borrow().now();
         pauses.has_paused = true;
         let events = self.run_round(pauses, began).unwrap_or_else(|error| {
@@ -233,13 +274,19 @@ impl<D: Driver> SharedFront<D> {
             0
         });
 
-        let queued = self.driver.backlog_bytes() as u64;
-        self.node[usize::from(self.shard.0)].queued_input_bytes.set(queued);
+        handle.queued_input_bytes.set(self.driver.backlog_bytes() as u64);
 
+        let cpu_after = self.driver.borrow().cpu_time();
         let ended = self.driver.borrow().monotonic();
+        handle.clock.record_pause(began.mono, ended);
         self.enter_phase(self.phase.get(), ended);
-        Self::begin_commands(ended.since(began.mono), events);
-        ended.since(began.mono)
+
+        let duration = ended.since(began.mono);
+        match pauses.share.record(Round { duration, cpu_before, cpu_after }) {
+            Some(owed) => quota::begin_part(Nanos(owed.0 * PART_DIVISOR)),
+            None => Self::begin_commands(duration, events),
+        }
+        duration
     }
 
     /// Returns the number of the front's events.
@@ -316,6 +363,41 @@ mod tests {
 
         assert!(time_without_preemption(front_time, 2) < quota::Quota::DEFAULT_TIME);
         assert_eq!(time_without_preemption(front_time, 200), front_time);
+    }
+
+    /// Runs work beside rounds that each take `front_time`, of which they compute for `cpu_time`.
+    /// Returns the work's percentage of the time.
+    fn share_of_work(front_time: Nanos, cpu_time: Nanos) -> u64 {
+        let mut share = TimeShare::default();
+        let mut work_time = Nanos(0);
+        let mut rounds = 0;
+
+        while work_time < Nanos::SECOND {
+            let cpu_before = Nanos(work_time.0 + rounds * cpu_time.0);
+            let cpu_after = cpu_before.after(cpu_time);
+            let owed = share.record(Round { duration: front_time, cpu_before, cpu_after });
+
+            work_time = work_time.after(owed.unwrap_or_default().max(quota::Quota::DEFAULT_TIME));
+            rounds += 1;
+        }
+        100 * work_time.0 / (work_time.0 + rounds * front_time.0)
+    }
+
+    #[test]
+    fn a_busy_front_leaves_half_of_the_time() {
+        for front_time in [Nanos(400_000), Nanos(3_000_000), Nanos(60_000_000)] {
+            assert!((45..=50).contains(&share_of_work(front_time, front_time)), "{front_time:?}");
+        }
+    }
+
+    #[test]
+    fn a_burst_or_a_preemption_does_not_lengthen_the_next_wait() {
+        let mut share = TimeShare::default();
+        let burst =
+            Round { duration: Nanos::SECOND, cpu_before: Nanos(0), cpu_after: Nanos::SECOND };
+        assert_eq!(share.record(burst), None);
+
+        assert_eq!(share_of_work(Nanos(2_250_000), Nanos(50_000)), 10);
     }
 
     #[test]

@@ -128,6 +128,9 @@ pub struct LocalState {
     /// Whether a client may still await replies from this node. A planned handover waits for
     /// them ([`super::Replicator::is_draining`]).
     pub has_clients: bool,
+    /// The age of the oldest script that is running, or of a command that keeps its shard from taking
+    /// part in a handover.
+    pub oldest_command: Option<Nanos>,
 }
 
 /// An effect that the caller of the [`super::Replicator`] must perform. Before it runs a list of

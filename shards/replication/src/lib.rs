@@ -15,6 +15,7 @@ mod backlog_size;
 mod checkpoint;
 mod context;
 mod delay;
+mod failover;
 mod feed;
 mod follower;
 mod log;

@@ -14,6 +14,7 @@ use store::journal::BatchHead;
 use super::backlog_size::BACKLOG_BYTES;
 use super::context::{Action, Context, StoreMode};
 use super::delay::{DISK_STALL_TIME, Delays, MIN_COPIES, exceeds_stall_time, is_stalled};
+use super::failover::{Failover, FailoverStep};
 use super::feed::Feed;
 use super::log::{Block, Log, LogPosition, Offset};
 use super::membership::Membership;
@@ -62,14 +63,6 @@ enum Phase {
     HandingOver { deadline: Nanos, to: Successor },
 }
 
-/// A handover that is due, and waits for the commands of the primary's clients.
-#[derive(Clone, Copy, Debug)]
-struct Drain {
-    since: Nanos,
-    /// The successor that an operator has requested. The request may lapse before the drain ends.
-    requested: Option<Successor>,
-}
-
 #[derive(Debug)]
 pub(super) struct Primary {
     pub(super) epoch: Epoch,
@@ -89,7 +82,9 @@ pub(super) struct Primary {
     next_membership_check: Nanos,
     last_heartbeat: Option<Heartbeat>,
     last_served: Option<Nanos>,
-    drain: Option<Drain>,
+    failover: Option<Failover>,
+    /// Since when a handover has been due, and waits for the commands of the primary's clients.
+    draining_since: Option<Nanos>,
     walk: Option<u64>,
 }
 
@@ -121,7 +116,8 @@ impl Primary {
             last_heartbeat: None,
             // The first primary keeps the clients that it had before.
             last_served: (set.epoch == 1).then_some(cx.now),
-            drain: None,
+            failover: None,
+            draining_since: None,
             walk: None,
         }
     }
@@ -149,7 +145,7 @@ impl Primary {
 
     /// Whether a handover is due or has begun, so that no further command may start.
     pub(super) fn is_draining(&self) -> bool {
-        self.drain.is_some() || matches!(self.phase, Phase::HandingOver { .. })
+        self.draining_since.is_some() || matches!(self.phase, Phase::HandingOver { .. })
     }
 
     /// Whether the shards are scanning their stores for a full resync.
@@ -232,21 +228,21 @@ impl Primary {
         if let Phase::Recovering { leases_expire, fetch_until } = self.phase {
             self.recover(cx, leases_expire, fetch_until);
         }
-        let requested = self.requested_successor(cx);
         let flees_disk = self.should_leave_disk(cx);
-        let is_due = matches!(self.phase, Phase::Active(_))
-            && (requested.is_some() || flees_disk || self.should_hand_over(cx));
-        let since = self.drain.map_or(cx.now, |drain| drain.since);
-        self.drain = is_due.then_some(Drain { since, requested });
+        let is_forced =
+            matches!(self.phase, Phase::Active(_)) && (flees_disk || self.should_hand_over(cx));
+        let is_due = self.follow_failover(cx, is_forced) || is_forced;
+        let since = self.draining_since.unwrap_or(cx.now);
+        self.draining_since = is_due.then_some(since);
 
         let is_faulted = flees_disk || cx.health() == Health::Faulted;
         let timeout = if is_faulted { FAULTED_DRAIN_TIMEOUT } else { DRAIN_TIMEOUT };
-        let is_drained = !cx.local.has_clients || cx.now.since(since) >= timeout;
+        let is_drained = !cx.local.has_clients || is_forced && cx.now.since(since) >= timeout;
 
         match self.phase {
             Phase::Recovering { .. } => {}
             Phase::Active(_) if is_due && is_drained => {
-                let to = requested.unwrap_or(Successor::Any);
+                let to = self.failover.map_or(Successor::Any, |failover| failover.to);
                 self.phase = Phase::HandingOver { deadline: cx.now.after(HANDOVER_TIMEOUT), to };
                 self.last_served = None;
                 cx.counters.stall_handovers += u64::from(flees_disk);
@@ -272,6 +268,24 @@ impl Primary {
         self.send_heartbeats(cx);
         let needed = self.awaited(cx).flatten().filter_map(|feed| feed.confirmed).min();
         cx.log.trim(cx.backlog_limit(), needed.unwrap_or(Offset::MAX));
+    }
+
+    /// Accepts, continues or cancels a requested failover. Returns whether its handover is due. One
+    /// that `is_forced` by a stop or a fault as well is never cancelled.
+    fn follow_failover(&mut self, cx: &mut Context, is_forced: bool) -> bool {
+        let is_active = matches!(self.phase, Phase::Active(_));
+        let since = self.failover.map_or(cx.now, |failover| failover.since);
+        let requested = self.requested_successor(cx).filter(|_| is_active);
+        self.failover = requested.map(|to| Failover { to, since });
+
+        let Some(failover) = self.failover else { return false };
+        let step = failover.step(cx.local.oldest_command, self.draining_since, cx.now);
+        if step == FailoverStep::Cancel && !is_forced {
+            self.failover = None;
+            cx.counters.cancelled_failovers += 1;
+        }
+
+        step == FailoverStep::Drain
     }
 
     /// Grants the in-sync replicas leases to serve reads of the hash slots in `stripes`, and
@@ -543,7 +557,7 @@ impl Primary {
         let mut requests = followers
             .filter_map(|feed| feed.ack.successor)
             .chain(cx.local.successor)
-            .chain(self.drain.and_then(|drain| drain.requested));
+            .chain(self.failover.map(|failover| failover.to));
         requests.find(|to| {
             let is_fit = |(node, feed): (MemberId, &Feed)| {
                 to.allows(node) && feed.ack.health == Health::Good

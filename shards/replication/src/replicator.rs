@@ -56,6 +56,8 @@ pub struct Counters {
     pub slow_removals: u64,
     /// Number of handovers that this node has begun because its disk was stalled.
     pub stall_handovers: u64,
+    /// Number of requested failovers that this primary has cancelled, because commands did not end.
+    pub cancelled_failovers: u64,
 }
 
 /// The primary's view of one replica.
@@ -512,6 +514,11 @@ impl Replicator {
     /// The highest epoch that this node has seen.
     pub fn epoch(&self) -> Epoch {
         self.cx.epoch
+    }
+
+    /// The counters of replication events.
+    pub fn counters(&self) -> &Counters {
+        &self.cx.counters
     }
 
     /// Whether this node is listed as in sync in the cluster state committed through Raft.

@@ -285,6 +285,7 @@ impl Shard {
                     channel,
                     payload,
                     is_key_event: false,
+                    is_direct: false,
                     key_owner: None,
                 };
                 self.effects.publish.push((message, vec![self.id]));

@@ -1,6 +1,6 @@
 //! The parameters of CONFIG GET and CONFIG SET, with their parsers and formatters.
 //!
-//! Every settable parameter takes effect, except those in `unused`. A few that clients query have a
+//! Every settable parameter takes effect, except as `ineffective` says. A few that clients query have a
 //! fixed value and are read-only.
 
 #![forbid(unsafe_code)]

@@ -233,6 +233,7 @@ pub(crate) fn cache_status(status: ReplicationStatus) -> CacheStatus {
         problems: status.problems,
         slow_replicas: slow.collect(),
         unanswered_clients: Some(status.unanswered_clients).filter(|clients| *clients > 0),
+        cancelled_failovers: Some(progress.counters.cancelled_failovers).filter(|count| *count > 0),
         saved_keys: status.saved_keys.map(|path| data_dir::absolute(&path).display().to_string()),
         pairing: status.pairing.map(super::standby::pairing_status),
     }

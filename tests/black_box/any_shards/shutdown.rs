@@ -28,8 +28,8 @@ fn idle_clients_do_not_delay_shutdown(driver: &str) {
     }
 }
 
-/// SHUTDOWN closes the connection without a reply. Clients blocked by CLIENT PAUSE do not delay the
-/// exit.
+/// SHUTDOWN closes the connection without a reply. A write that CLIENT PAUSE holds does not run,
+/// and does not delay the exit.
 fn the_shutdown_command_stops_the_node(driver: &str) {
     for words in ["SHUTDOWN", "SHUTDOWN NOSAVE NOW FORCE"] {
         let mut node = Node::start(driver);
@@ -40,8 +40,24 @@ fn the_shutdown_command_stops_the_node(driver: &str) {
         client.send(format!("{words}\r\n").as_bytes());
         assert_eq!(client.until_closed(), b"", "{words}");
         assert_eq!(node.wait(TIMEOUT).code(), Some(0), "{words}");
-        assert_eq!(postponed.until_closed(), b"+OK\r\n");
+        assert_eq!(postponed.until_closed(), b"");
     }
+}
+
+fn a_subscriber_that_does_not_read_does_not_delay_shutdown(driver: &str) {
+    let mut node = Node::start_with(Options::driver(driver).arg("--drain-timeout=600"));
+    let mut subscriber = node.client();
+    subscriber.call("SUBSCRIBE news");
+
+    let mut publisher = node.client();
+    let message = "m".repeat(1 << 20);
+    for _ in 0..16 {
+        assert_eq!(publisher.command(&["PUBLISH", "news", &message]), Value::Int(1));
+    }
+
+    // Its replies would keep the node for 30 s.
+    node.signal(Signal::TERM);
+    assert_eq!(node.wait(Duration::from_secs(25)).code(), Some(0));
 }
 
 /// Returns a client that has sent `requests` GETs for a value of `bytes` bytes and has read nothing
@@ -199,6 +215,8 @@ fn load(client: &mut Client, worker: usize, replies: &AtomicU64) {
 on_each_driver!(
     idle_clients_do_not_delay_shutdown,
     the_shutdown_command_stops_the_node,
+    #[ignore = "ci: slow"]
+    a_subscriber_that_does_not_read_does_not_delay_shutdown,
     in_flight_requests_finish,
     #[ignore = "ci: slow"]
     received_requests_get_replies,

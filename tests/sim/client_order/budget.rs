@@ -111,6 +111,71 @@ fn a_slow_subscriber_holds_the_publisher_as_long_as_it_reads() {
     });
 }
 
+/// Runs `test` with three subscribers of `news`, and a function that lets them read for 50 ms.
+fn with_slow_subscribers(test: impl Fn(&mut Scene<'_>, &Peer, &dyn Fn(&mut Scene<'_>))) {
+    with_each_placement(0..1, |scene| {
+        let admin = scene.connect();
+        let subscribers = scene.connect_to_each_shard();
+        subscribers.iter().for_each(|subscriber| drop(scene.call(subscriber, "SUBSCRIBE news")));
+        limit_clients(scene, &admin);
+
+        let read = |scene: &mut Scene<'_>| {
+            scene.world.node.net.borrow_mut().rates.window = 1 << 10;
+            scene.world.settle();
+            scene.world.node.net.borrow_mut().advance(Nanos(50 * Nanos::MILLISECOND.0));
+            subscribers.iter().for_each(|subscriber| drop(scene.sent_to(subscriber)));
+        };
+        test(scene, &admin, &read);
+    });
+}
+
+fn elapsed_ms(scene: &mut Scene<'_>, work: impl FnOnce(&mut Scene<'_>)) -> u64 {
+    let start = scene.world.node.net.borrow().now().mono;
+    work(scene);
+
+    scene.world.node.net.borrow().now().mono.since(start).0 / Nanos::MILLISECOND.0
+}
+
+#[test]
+#[ignore = "ci: slow"]
+fn slow_subscribers_hold_only_their_own_publishers_and_only_once() {
+    const MESSAGES: usize = 200;
+
+    with_slow_subscribers(|scene, other, read| {
+        let publisher = scene.connect();
+        scene.send(&publisher, &vec![format!("PUBLISH news {}", "v".repeat(4_000)); MESSAGES]);
+
+        let held_ms = elapsed_ms(scene, |scene| {
+            while scene.sent_to(&publisher).lines().count() < MESSAGES {
+                read(scene);
+                let waited_ms =
+                    elapsed_ms(scene, |scene| drop(scene.call(other, "PUBLISH other v")));
+                assert!(waited_ms < 10, "{}: {waited_ms} ms", scene.label);
+            }
+        });
+
+        assert!((1_000..6_000).contains(&held_ms), "{}: {held_ms} ms", scene.label);
+        assert_ne!(evicted_clients(scene, other), "0", "{}", scene.label);
+    });
+}
+
+#[test]
+#[ignore = "ci: slow"]
+fn a_slow_subscriber_of_a_script_is_closed_and_holds_nobody() {
+    let script = "EVAL return(redis.call('PUBLISH','news',('v'):rep(4000))) 0";
+
+    with_slow_subscribers(|scene, publisher, read| {
+        for _ in 0..15 {
+            let waited_ms =
+                elapsed_ms(scene, |scene| drop(scene.pipeline(publisher, &[script; 8])));
+            assert!(waited_ms < 10, "{}: {waited_ms} ms", scene.label);
+            read(scene);
+        }
+
+        assert_ne!(evicted_clients(scene, publisher), "0", "{}", scene.label);
+    });
+}
+
 #[test]
 fn a_pipeline_of_long_replies_waits_for_its_reader() {
     with_long_list(|scene, admin, reader| {

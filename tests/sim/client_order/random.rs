@@ -1,5 +1,5 @@
 //! Random runs in which writers, workers, tracking clients and TTLs meet connections that are reset,
-//! half-closed and killed, and shards that stall.
+//! half-closed and killed, shards that stall, and long commands.
 
 use driver::sim::Rng;
 
@@ -57,7 +57,10 @@ fn run(seed: u64, trace: &mut Trace) -> Result<Coverage, String> {
     for _ in 0..3 {
         add_client(&mut world, Worker::new(jobs.clone()), false);
     }
-    add_client(&mut world, CommandTime::default(), false);
+    for _ in 0..2 {
+        add_client(&mut world, CommandTime::default(), false);
+    }
+    world.node.slow_down_sorts(CommandTime::SORT_TIME);
 
     world.trouble()?;
     world.heal()?;

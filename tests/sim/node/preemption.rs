@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
+use shards::command::lookup;
 use shards::time::Nanos;
 
 use super::{Node, State};
@@ -19,6 +20,21 @@ pub struct Preemption {
 }
 
 impl Node {
+    /// Lets the clock advance by `time` in each later SORT, whatever its list.
+    pub fn slow_down_sorts(&mut self, time: Nanos) {
+        let sort = lookup(b"sort").unwrap();
+        let stats: Vec<_> = self.shards.iter().map(|it| it.control.shard_stats.clone()).collect();
+        let count_sorts = move || stats.iter().map(|it| it.calls.of(sort).get()).sum::<u64>();
+
+        let net = Rc::downgrade(&self.net);
+        let seen = Cell::new(count_sorts());
+        self.net.borrow_mut().preemption = Some(Rc::new(move || {
+            let sorts = count_sorts();
+            let span = Nanos((sorts - seen.replace(sorts)) * time.0);
+            net.upgrade().unwrap().borrow_mut().advance(span);
+        }));
+    }
+
     /// Like [`Node::step`]. After `shard` has read its clock `reads` times, `other` has whole `turns`.
     /// No script may be running, since those turns would use its stack.
     pub fn step_preempted(&mut self, shard: usize, (other, turns): (usize, usize), reads: usize) {

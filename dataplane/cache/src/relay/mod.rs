@@ -32,7 +32,7 @@ use shards::timer_wheel::TimerWheel;
 
 use crate::replication::port::Route;
 use crate::shard::message::AcceptedConn;
-use crate::shard::{Context, DrainScope};
+use crate::shard::{Context, DrainScope, MESSAGES_TIMEOUT};
 pub(crate) use incoming::{ClientKind, RelayedClient, open_local_link};
 use pipe::Pipe;
 use read_splitter::SplitOutput;
@@ -368,6 +368,9 @@ impl Relay {
 
     fn deadline_passed<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let Some(pipe) = self.pipe(key) else { return self.close(cx, key) };
+        if pipe.is_subscriber && cx.node[0].is_leaving() {
+            return self.release_client(cx, key);
+        }
 
         match pipe.renewed_timeout(cx.driver.send_pending(key)) {
             Some(timeout) => self.set_deadline(key, cx.now.mono.after(timeout)),
@@ -429,6 +432,11 @@ impl Relay {
             let has_forwarded = |pipe: &mut Pipe| pipe.has_forwarded_received(in_socket);
             if scope == DrainScope::Started || self.pipe(client).is_some_and(has_forwarded) {
                 self.stop_requests(cx, client);
+            }
+
+            let has_deadline = self.conns.peek(client).is_some_and(|conn| conn.deadline.is_some());
+            if !has_deadline && self.pipe(client).is_some_and(|pipe| pipe.is_subscriber) {
+                self.set_deadline(client, cx.now.mono.after(MESSAGES_TIMEOUT));
             }
         }
     }

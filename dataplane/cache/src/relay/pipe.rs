@@ -4,6 +4,7 @@
 use driver::{ConnKey, Driver, Event, Payload};
 use shards::time::Nanos;
 
+use super::read_splitter::only_listens;
 use super::{LAST_REPLY_TIMEOUT, Relay, State, count_departure};
 use crate::shard::{Context, LastOutput, READER_TIMEOUT, ReceivedInput};
 
@@ -30,6 +31,8 @@ pub(super) struct Pipe {
     in_driver: usize,
     /// Bytes received on this connection.
     pub(super) received: u64,
+    /// Whether the client has subscribed, and has sent nothing but subscriptions and PING since.
+    pub(super) is_subscriber: bool,
     drain: ReceivedInput,
 }
 
@@ -47,6 +50,7 @@ impl Pipe {
             has_sent: false,
             in_driver: 0,
             received: 0,
+            is_subscriber: false,
             drain: ReceivedInput::default(),
         }
     }
@@ -118,6 +122,7 @@ impl Relay {
 
         match event {
             Event::Received(_, buffer) => {
+                pipe.is_subscriber = pipe.is_subscriber && only_listens(cx.driver.bytes(buffer));
                 self.queue(other, cx.driver.bytes(buffer));
                 if let Some(target) = self.pipe(other).filter(|it| !it.has_input_ended) {
                     target.limit_input(cx.driver);
@@ -190,6 +195,7 @@ impl Relay {
             is_sending: pipe.is_sending,
             is_shut_down: false,
             has_peer_ended: pipe.has_peer_ended,
+            has_only_messages: pipe.is_subscriber,
         };
         cx.drain_socket(key, output);
         count_departure(cx);

@@ -47,6 +47,25 @@ pub(super) fn discard_front(buffer: &mut Vec<u8>, len: usize) {
     }
 }
 
+/// Whether `requests` are complete, and only subscribe or check the connection.
+pub(super) fn only_listens(mut requests: &[u8]) -> bool {
+    let mut spans = Vec::new();
+
+    while let Ok(Step::Request { end }) =
+        Parser::new().advance(requests, REQUEST_LIMITS, &mut spans)
+        && command_of(&Args::new(requests, &spans, &[]))
+            .is_some_and(|spec| subscribes(spec) || spec.name == "ping")
+    {
+        requests = &requests[end..];
+        spans.clear();
+    }
+    requests.is_empty()
+}
+
+fn subscribes(spec: &CommandSpec) -> bool {
+    matches!(spec.name, "subscribe" | "psubscribe" | "ssubscribe" | "monitor")
+}
+
 /// The requests that a client has on the primary.
 #[derive(Default)]
 struct PrimaryRequests {
@@ -100,9 +119,15 @@ pub(super) struct ReadSplitter {
     primary: PrimaryRequests,
     replica: ReplicaRequests,
     has_ended: bool,
+    has_subscribed: bool,
 }
 
 impl ReadSplitter {
+    /// Whether the client has subscribed, and awaits no reply to a write or to a later command.
+    pub(super) fn is_subscriber(&self) -> bool {
+        self.has_subscribed && !self.awaits_write() && only_listens(self.finish())
+    }
+
     /// Whether the primary has accepted the client's READONLY.
     pub(super) fn is_readonly(&self) -> bool {
         self.session.is_readonly && self.primary.unconfirmed.is_empty() && !self.has_ended
@@ -252,6 +277,7 @@ impl ReadSplitter {
         if spec.is_some_and(may_write) {
             self.primary.writes_end = self.primary.sent;
         }
+        self.has_subscribed |= kind == RequestKind::Opaque && spec.is_some_and(subscribes);
         self.has_ended |= kind == RequestKind::Opaque
             || self.primary.unconfirmed.len() > MAX_UNCONFIRMED
             || !self.session.is_readonly && self.primary.sent >= MAX_REQUESTS_BEFORE_READONLY;

@@ -209,5 +209,9 @@ impl Relay {
         self.close_replica_link(cx, client);
         self.queue(client.primary, client.splitter.finish());
         self.limit_requests(cx, client, false);
+
+        if let Some(pipe) = self.pipe(client.key) {
+            pipe.is_subscriber = client.splitter.is_subscriber();
+        }
     }
 }

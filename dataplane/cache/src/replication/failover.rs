@@ -1,7 +1,7 @@
 //! Tracks a manual failover of the cache primary, from the operator's request until the primary has
 //! changed.
 
-use replication::{FailoverRequest, Successor, millis};
+use replication::{FailoverRequest, Replicator, Successor, millis};
 use shards::time::Nanos;
 
 /// Delay before a manual failover starts. The failover disconnects clients, so the reply to the
@@ -20,21 +20,29 @@ struct Request {
     /// The primary's epoch (failover term) when the failover was requested. The request is dropped
     /// once the epoch changes.
     epoch: u64,
+    /// The failovers that this node had cancelled before. A cancellation covers all earlier requests.
+    cancelled: u64,
     since: Nanos,
 }
 
 impl PendingFailover {
     /// Picks up a new manual failover request from `new`, and returns the requested successor while
-    /// the failover should be attempted. A request is dropped when it times out or the primary's
-    /// `epoch` changes.
+    /// the failover should be attempted. A request is dropped when it times out, is cancelled, or the
+    /// primary's epoch changes.
     pub(super) fn poll(
         &mut self,
         new: &FailoverRequest,
-        epoch: u64,
+        replicator: &Replicator,
         now: Nanos,
     ) -> Option<Successor> {
-        let new = new.take().map(|successor| Request { successor, epoch, since: now });
-        self.0 = new.or(self.0).filter(|it| it.epoch == epoch && now.since(it.since) < TIMEOUT);
+        let epoch = replicator.epoch();
+        let cancelled = replicator.counters().cancelled_failovers;
+        let is_current = |it: &Request| {
+            it.epoch == epoch && it.cancelled == cancelled && now.since(it.since) < TIMEOUT
+        };
+
+        let new = new.take().map(|successor| Request { successor, epoch, cancelled, since: now });
+        self.0 = new.or(self.0).filter(is_current);
         self.0.filter(|it| now.since(it.since) >= REPLY_TIME).map(|it| it.successor)
     }
 }

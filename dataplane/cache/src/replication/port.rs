@@ -200,6 +200,8 @@ pub(crate) struct ShardFlags {
     pub(crate) has_dumps: AtomicBool,
     /// Whether the shard has drained its clients since [`Shared::drains_clients`] was set.
     pub(crate) has_drained_clients: AtomicBool,
+    /// When the shard's oldest running script began, on the clock of leases; 0 if it has none.
+    pub(crate) script_since: AtomicU64,
 }
 
 /// State shared by all shards and the replication thread.

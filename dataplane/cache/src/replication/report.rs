@@ -203,6 +203,11 @@ fn log_slow_replicas(before: Option<&ReplicationStatus>, now: &ReplicationStatus
     if before.is_some_and(|before| handovers(before) < handovers(now)) {
         tracing::warn!("this node's disk is stalled, so it hands the cache over to a replica");
     }
+
+    let cancelled = |status: &ReplicationStatus| status.progress.counters.cancelled_failovers;
+    if before.is_some_and(|before| cancelled(before) < cancelled(now)) {
+        tracing::warn!("cancelled a failover, because a script or command has not ended in time");
+    }
 }
 
 #[cfg(test)]

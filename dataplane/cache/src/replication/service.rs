@@ -107,7 +107,7 @@ impl Service {
         let stores = Stores::new(
             ports.shared,
             ports.rings,
-            wakers,
+            (&shards, wakers),
             (key_shards, rebalance.clone()),
             ports.starts_as_replica,
             lease_clock(),

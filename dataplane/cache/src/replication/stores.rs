@@ -20,13 +20,13 @@ use super::port::{
 };
 use super::reads::ReadControl;
 use super::stream::{KEPT_BUFFER_BYTES, Merged, Output, Stream};
-use crate::shard::{KeyShardPin, SharedRebalance};
+use crate::shard::{CacheHandle, KeyShardPin, ShardClock, SharedRebalance};
 
 /// Interval at which the replication thread resends its current directive (mode and routing) to the
 /// shards, as a liveness check.
 const DIRECTIVE_INTERVAL: Nanos = millis(200);
 /// How long a shard may leave the replication thread's messages unread before it counts as hung.
-/// Longer than the 5 s that a script in a transaction may take.
+/// Longer than the 5 s that a script in a transaction may take. Neither time includes pauses.
 const STALL_TIMEOUT: Nanos = Nanos(8 * Nanos::SECOND.0);
 /// Flow-control window for sending keys in a full resync, slot migration or backup: the number of
 /// unconsumed chunks that each shard may send.
@@ -38,12 +38,17 @@ const MAX_WAITING_PUBLISHES: usize = 4_096;
 struct ShardChannel {
     rings: ShardRings,
     waker: Waker,
+    clock: Arc<ShardClock>,
     /// Commands for which the ring had no room.
     overflow: VecDeque<Box<PinnedCommand>>,
     to_apply: BatchIndex,
     /// The version of the last mode and routing update that the shard has read, and when the
-    /// replication thread noticed that. Used to detect a hung shard.
+    /// replication thread noticed that, plus the shard's pauses since. Used to detect a hung shard.
     last_seen: (u64, Nanos),
+    /// The total time of the shard's pauses at the last check.
+    paused: Nanos,
+    /// Since when the shard has not read an update, although one waits.
+    busy_since: Option<Nanos>,
 }
 
 impl ShardChannel {
@@ -92,19 +97,23 @@ impl Stores {
     pub(super) fn new(
         shared: Arc<Shared>,
         rings: Vec<ShardRings>,
-        wakers: Vec<Waker>,
+        (shards, wakers): (&[Arc<CacheHandle>], Vec<Waker>),
         (key_shards, rebalance): (u16, Arc<SharedRebalance>),
         is_held: bool,
         now: Nanos,
     ) -> Self {
-        let channel = |(rings, waker)| ShardChannel {
+        let channel = |((rings, waker), shard): (_, &Arc<CacheHandle>)| ShardChannel {
             rings,
             waker,
+            clock: shard.clock.clone(),
             overflow: VecDeque::new(),
             to_apply: BatchIndex::default(),
             last_seen: (0, now),
+            paused: Nanos(0),
+            busy_since: None,
         };
-        let channels: Vec<ShardChannel> = rings.into_iter().zip(wakers).map(channel).collect();
+        let channels: Vec<ShardChannel> =
+            rings.into_iter().zip(wakers).zip(shards).map(channel).collect();
         let partition = Partition::new(channels.len() as u16)
             .unwrap_or(Partition::SINGLE)
             .with_key_shards(key_shards);
@@ -262,16 +271,33 @@ impl Stores {
     /// messages.
     pub(super) fn is_stalled(&mut self, now: Nanos) -> bool {
         let mut is_stalled = false;
+
         for (channel, flags) in self.channels.iter_mut().zip(&self.shared.shards) {
+            let paused = channel.clock.paused();
+            let new_pauses = paused.since(std::mem::replace(&mut channel.paused, paused));
+            channel.last_seen.1 = channel.last_seen.1.after(new_pauses).min(now);
+
             let seen = flags.seen.load(Ordering::Relaxed);
             let is_current = seen == self.directive.generation && channel.overflow.is_empty();
             if seen != channel.last_seen.0 || is_current || flags.has_ended.load(Ordering::Relaxed)
             {
                 channel.last_seen = (seen, now);
+                channel.busy_since = None;
+            } else {
+                channel.busy_since.get_or_insert(now);
             }
+
             is_stalled |= now.since(channel.last_seen.1) > STALL_TIMEOUT;
         }
         is_stalled
+    }
+
+    /// The age of the oldest running script, or of a command that keeps a shard from reading updates.
+    pub(super) fn oldest_command(&self, now: Nanos) -> Option<Nanos> {
+        let scripts = self.running().map(|flags| Nanos(flags.script_since.load(Ordering::Relaxed)));
+        let commands = self.channels.iter().filter_map(|channel| channel.busy_since);
+
+        scripts.filter(|since| since.0 > 0).chain(commands).min().map(|since| now.since(since))
     }
 
     /// Whether the shards have already been sent the primary, the hash slots and the in-sync status

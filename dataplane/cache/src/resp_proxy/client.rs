@@ -129,7 +129,7 @@ impl Client {
         let output = self.output.len();
         let bytes = self.input.len() + self.round.memory() + output + self.session.memory();
 
-        budget.update_proxied(self.key, bytes, output, !self.session.subscriptions.is_empty());
+        budget.update_proxied(self.key, bytes, output, &self.session.subscriptions.topics);
     }
 
     /// Runs a client of the Redis proxy: replies to its completed commands, forwards further ones
@@ -225,10 +225,15 @@ impl Client {
     fn finish_commands(&mut self, routes: &Routes) {
         let (session, out) = (&mut self.session, &mut self.output.queued);
         out.protocol = session.identity.protocol();
+        let queued_before = out.bytes.len();
         self.round.finish_commands(|merge, replies| match merge {
             Merge::Session(effect) => session.apply(*effect, replies, out),
             merge => merge.write(replies, routes, out),
         });
+
+        if out.bytes.len() != queued_before {
+            session.subscriptions.trailing_bytes = 0;
+        }
         session.is_blocking &= !self.round.is_empty();
     }
 

@@ -70,9 +70,13 @@ impl Client {
 impl RespProxy {
     /// Ends the clients after their commands in `scope`, because the node stops.
     pub(crate) fn drain<D: Driver>(&mut self, cx: &mut Context<'_, D>, scope: DrainScope) {
+        let is_paused = cx.shard.pause.at(cx.now).is_some();
         let mut drained = Vec::new();
+
         for client in self.requesters.clients.iter_mut() {
-            if client.step_drain(cx.driver, &self.links, scope) {
+            // The Redis server has dropped the commands that CLIENT PAUSE held, and would do so again.
+            let is_held = is_paused && client.round.awaits_only_retries();
+            if client.step_drain(cx.driver, &self.links, scope) || is_held {
                 drained.push(client.key());
             }
         }

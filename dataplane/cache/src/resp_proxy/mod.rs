@@ -212,8 +212,10 @@ impl RespProxy {
         let Some(mut client) = self.requesters.clients.take(key) else { return };
         client.close_links(cx.driver, &mut self.links);
         if matches!(reason, CloseReason::Finished | CloseReason::Drained) {
+            let has_only_messages = client.session.subscriptions.covers(client.output.len());
             let output = std::mem::take(&mut client.output).into_last_output();
-            cx.drain_socket(key, LastOutput { has_peer_ended: client.has_ended, ..output });
+            let has_peer_ended = client.has_ended;
+            cx.drain_socket(key, LastOutput { has_peer_ended, has_only_messages, ..output });
         } else {
             cx.driver.close(key);
         }

@@ -180,6 +180,8 @@ struct Wave {
     /// Whether a primary has redirected a command that may have blocked.
     has_redirected_blocking: bool,
     has_overflowed: bool,
+    /// Whether the oldest open request has got its reply, which ends a series of failures.
+    has_progress: bool,
 }
 
 #[derive(Debug)]
@@ -250,6 +252,13 @@ impl Round {
     /// Whether a request of an unfinished command has its reply, and so may have taken effect.
     pub(super) fn has_replies(&self) -> bool {
         self.requests.iter().any(|request| matches!(request.state, RequestState::Done(_)))
+    }
+
+    /// Whether the unfinished commands wait to be sent again, and none of them has had an effect.
+    pub(super) fn awaits_only_retries(&self) -> bool {
+        let mut unfinished = self.requests[self.first..].iter();
+
+        self.failures.is_some() && unfinished.all(|request| request.state == RequestState::Unsent)
     }
 
     /// Forgets unfinished commands and lost writes, for use by another client.
@@ -346,7 +355,10 @@ impl Round {
                 self.wave.has_overflowed = true;
                 RequestState::Unsent
             }
-            Ok(reply) => self.store(reply),
+            Ok(reply) => {
+                self.wave.has_progress |= index == self.first_open;
+                self.store(reply)
+            }
             Err(RequestFailure::Lost(primary)) if !dispatch.is_repeatable => {
                 self.lost_writes.add(primary);
                 self.store(OUTCOME_UNKNOWN)
@@ -390,6 +402,9 @@ impl Round {
         let mut wave = std::mem::take(&mut self.wave);
         if wave.has_overflowed {
             return Err(RoundError::RepliesTooLarge);
+        }
+        if wave.has_progress {
+            self.failures = None;
         }
         let sent = wave.requests.len();
         if wave.reply_bytes > WAVE_BYTES {

@@ -50,10 +50,12 @@ pub(super) fn is_key_event(push: &[u8]) -> bool {
 
 #[derive(Default)]
 pub(super) struct Subscriptions {
-    topics: Topics,
+    pub(super) topics: Topics,
     /// Pub/Sub messages that are held back while a SUBSCRIBE is in progress, so that the client
     /// gets the confirmation first.
     held: Option<Vec<u8>>,
+    /// Bytes of the messages since the client's last reply.
+    pub(super) trailing_bytes: usize,
     /// Whether a primary may have lost some of the subscriptions.
     pub(super) needs_renewal: bool,
     /// Whether a primary has discarded messages. Only a disconnect can tell the client.
@@ -66,6 +68,11 @@ pub(super) struct Subscriptions {
 impl Subscriptions {
     pub(super) fn is_empty(&self) -> bool {
         self.topics.0.iter().all(|names| names.is_empty())
+    }
+
+    /// Whether the client is a subscriber, and its last `unsent_bytes` are all messages.
+    pub(super) fn covers(&self, unsent_bytes: usize) -> bool {
+        !self.is_empty() && unsent_bytes <= self.trailing_bytes
     }
 
     /// Whether a subscription may get key events. So may any that is in progress.
@@ -98,6 +105,7 @@ impl Subscriptions {
                 let bytes = self.held.as_mut().unwrap_or(&mut out.bytes);
                 bytes.push(marker);
                 bytes.extend_from_slice(&push[1..]);
+                self.trailing_bytes += push.len();
             }
             // The channel's slot has moved, unless the client has unsubscribed.
             Some((b"sunsubscribe", rest)) => {

@@ -6,15 +6,19 @@
 
 #![forbid(unsafe_code)]
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use driver::{ConnKey, Wait};
 use replication::millis;
-use shards::command::{CommandSpec, Flags};
+use shards::pubsub::Topic;
 use shards::time::Nanos;
 
 use super::client_budget::LONG_REPLY_BYTES;
 use super::conn::Conn;
+use super::cross_shard::route::Request;
+use super::slow_subscribers::{must_wait, record_bypass};
+use crate::shard::CacheHandle;
 
 /// Interval at which held commands are tried again, since their clients may have read meanwhile.
 const RETRY_INTERVAL: Nanos = millis(2);
@@ -26,10 +30,10 @@ const COUNT_BITS: u32 = 16;
 pub(super) enum Hold {
     #[default]
     None,
+    /// The publishers of slow subscribers' channels, and the commands of those subscribers.
+    Publishers,
     /// The commands of clients with long unread replies.
     LongReplies,
-    /// Pub/Sub commands.
-    Publishers,
     All,
 }
 
@@ -57,7 +61,7 @@ impl NodeHolds {
 
     pub(super) fn strictest(&self) -> Hold {
         let counts = self.0.load(Ordering::Relaxed);
-        let levels = [Hold::All, Hold::Publishers, Hold::LongReplies];
+        let levels = [Hold::All, Hold::LongReplies, Hold::Publishers];
 
         levels.into_iter().find(|hold| counts >= hold.weight()).unwrap_or_default()
     }
@@ -87,16 +91,19 @@ impl BudgetHold {
 
     /// Returns whether a client's next command must wait, and then remembers the client.
     #[cold]
-    pub(super) fn intercept(&mut self, conn: &Conn, spec: Option<&CommandSpec>) -> bool {
-        let held_from = if conn.pending_output() >= LONG_REPLY_BYTES {
-            Hold::LongReplies
-        } else if spec.is_some_and(|spec| spec.flags.has(Flags::PUBSUB)) {
-            Hold::Publishers
-        } else {
-            Hold::All
+    pub(super) fn intercept(
+        &mut self,
+        node: &[Arc<CacheHandle>],
+        conn: &Conn,
+        request: &Request<'_>,
+    ) -> bool {
+        let held_from = match conn.pending_output() {
+            ..LONG_REPLY_BYTES => Hold::All,
+            _ if conn.session.is_subscriber() => Hold::Publishers,
+            _ => Hold::LongReplies,
         };
 
-        let is_held = self.level >= held_from;
+        let is_held = self.level >= held_from || waits_for_subscriber(node, conn, request);
         if is_held {
             self.held.push(conn.key);
         }
@@ -119,6 +126,22 @@ impl BudgetHold {
         self.next_retry = now.after(RETRY_INTERVAL);
         std::mem::take(&mut self.held)
     }
+}
+
+/// Whether a request publishes to a slow subscriber, on a connection that carries only one client.
+fn waits_for_subscriber(node: &[Arc<CacheHandle>], conn: &Conn, request: &Request<'_>) -> bool {
+    let topic = match request.spec.map(|spec| spec.name) {
+        Some("publish") => Topic::Channel,
+        Some("spublish") => Topic::Sharded,
+        _ => return false,
+    };
+    let Some(channel) = request.args.get(1) else { return false };
+
+    if conn.session.link.is_some() {
+        record_bypass(node, topic, channel);
+        return false;
+    }
+    must_wait(node, topic, channel)
 }
 
 #[cfg(test)]

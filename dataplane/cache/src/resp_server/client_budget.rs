@@ -8,12 +8,14 @@
 #![forbid(unsafe_code)]
 
 use std::cmp::Reverse;
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use driver::{ConnKey, Driver, Wait};
 use replication::millis;
 use shards::reply::Reply;
 use shards::room::{self, Need};
+use shards::session::Topics;
 use shards::time::Nanos;
 use store::Blob;
 use store::stats::Counter;
@@ -22,6 +24,7 @@ use super::RespServer;
 use super::budget_hold::Hold;
 use super::conn::{Conn, Gate, Reason};
 use super::cross_shard::in_flight::CrossShard;
+use super::slow_subscribers::SlowSubscribers;
 use crate::shard::{CacheHandle, Context};
 
 /// Smaller clients are never closed. They only have an ordinary request or reply under way.
@@ -32,16 +35,17 @@ pub(super) const LONG_REPLY_BYTES: usize = 64 << 10;
 const CHECK_INTERVAL_NS: u64 = 10_000_000;
 /// How long clients may take to read their replies while the node is above the budget.
 const READ_TIME: Nanos = millis(200);
-/// How long publishers wait for subscribers that keep reading.
-const MAX_PUBLISHER_HOLD: Nanos = millis(5_000);
-/// Replaces [`MAX_PUBLISHER_HOLD`] while all commands are held.
-const MAX_FULL_HOLD: Nanos = millis(1_000);
+/// How long publishers wait in all for a subscriber that keeps reading, until it has caught up.
+const MAX_PUBLISHER_WAIT: Nanos = millis(5_000);
+/// How long subscribers may read once an excess has grown. The growth may be messages that were on their
+/// way between shards.
+const MAX_GROWN_EXCESS: Nanos = millis(1_000);
 /// Time without progress after which the kernel is asked what a subscriber has received. A send
 /// only continues once megabytes of the socket's buffer are free.
 const DELIVERY_POLL_DELAY: Nanos = millis(20);
 /// Minimum interval between two counts of all clients.
 const RECOUNT_INTERVAL: Nanos = millis(2);
-/// All commands wait once an excess has grown by the budget divided by this value.
+/// An excess has *grown* once it has risen by the budget divided by this value.
 const GROWTH_DIVISOR: usize = 8;
 /// The memory with which a reply refers to a large value.
 const REFERENCE_BYTES: usize = size_of::<(usize, Blob)>();
@@ -76,6 +80,7 @@ struct Charge {
     /// The part of `bytes` in large values that replies only refer to.
     referenced: usize,
     is_evictable: bool,
+    is_subscriber: bool,
 }
 
 impl Charge {
@@ -96,7 +101,12 @@ impl Charge {
         // An export limits its own output, and may be the save of the RDB file.
         let is_exempt = conn.session.no_evict || conn.export.is_some();
 
-        Self { bytes, referenced, is_evictable: !is_exempt && bytes >= MIN_EVICTED_BYTES }
+        let is_evictable = !is_exempt && bytes >= MIN_EVICTED_BYTES;
+        Self { bytes, referenced, is_evictable, is_subscriber: conn.session.is_subscriber() }
+    }
+
+    fn subscriber_bytes(self) -> usize {
+        if self.is_subscriber { self.bytes } else { 0 }
     }
 }
 
@@ -106,28 +116,13 @@ struct Excess {
     since: Nanos,
     /// The node's usage at the start.
     first_usage: usize,
-    /// When the largest client was last found to be a subscriber that reads.
-    subscriber_read_at: Nanos,
+    has_grown: bool,
+    checked_at: Nanos,
 }
 
 impl Excess {
     fn is_new(&self, now: Nanos) -> bool {
         now.since(self.since) < READ_TIME
-    }
-
-    fn holds_publishers(&self, now: Nanos) -> bool {
-        now.since(self.since.max(self.subscriber_read_at)) < READ_TIME
-    }
-
-    /// Keeps publishers waiting for a subscriber that reads. Returns `false` once its time is up.
-    fn wait_for_subscriber(&mut self, hold: Hold, now: Nanos) -> bool {
-        let max_hold = if hold == Hold::All { MAX_FULL_HOLD } else { MAX_PUBLISHER_HOLD };
-        let has_time = now.since(self.since) < max_hold;
-
-        if has_time {
-            self.subscriber_read_at = now;
-        }
-        has_time
     }
 }
 
@@ -147,11 +142,16 @@ pub(crate) struct ClientBudget {
     total: usize,
     /// The part of `total` in such references.
     referenced: usize,
+    /// The part of `total` that subscribers hold.
+    subscribed: usize,
     /// The shard's large values that no key holds, such as messages and deleted values.
     unstored: usize,
     /// Upper bound of the largest evictable client. Only a recount lowers it.
     largest: usize,
     excess: Option<Excess>,
+    /// The time of excesses that has not been added to the subscribers' waits.
+    uncounted_wait: Nanos,
+    slow_subscribers: SlowSubscribers,
     next_recount: Nanos,
     proxied: ProxiedClients,
 }
@@ -161,6 +161,8 @@ pub(crate) struct ClientBudget {
 struct ProxiedClients {
     /// The last report of each client, by the index of its key.
     clients: Vec<Option<ProxiedClient>>,
+    /// The subscriptions of the clients that have had unread messages near the budget.
+    topics: HashMap<ConnKey, Topics>,
     /// Clients that the proxy has yet to close.
     evicted: Vec<ConnKey>,
     /// Whether all clients have been reported since the budget was enabled.
@@ -175,7 +177,8 @@ struct ProxiedClient {
     output: usize,
     /// The first check during an excess after which `output` has not shrunk.
     stalled_since: Option<Nanos>,
-    is_subscriber: bool,
+    /// How long publishers have waited for this subscriber since it last caught up.
+    publisher_wait: Nanos,
     /// The bytes that a subscriber had not acknowledged at the last check.
     undelivered: usize,
 }
@@ -190,7 +193,7 @@ impl ProxiedClients {
 
     /// Restarts the time to read for subscribers that have received a part of their send buffer.
     fn poll_subscribers(&mut self, driver: &impl Driver, now: Nanos) {
-        for client in self.clients.iter_mut().flatten().filter(|client| client.is_subscriber) {
+        for client in self.clients.iter_mut().flatten().filter(|it| it.charge.is_subscriber) {
             if client.stalled_since.is_none_or(|since| now.since(since) < DELIVERY_POLL_DELAY) {
                 continue;
             }
@@ -202,8 +205,10 @@ impl ProxiedClients {
         }
     }
 
-    fn is_subscriber(&self, key: ConnKey) -> bool {
-        matches!(self.clients.get(key.index as usize), Some(Some(client)) if client.is_subscriber)
+    /// How long publishers have waited for the client `key`, if it is a subscriber.
+    fn publisher_wait(&self, key: ConnKey) -> Option<Nanos> {
+        let client = self.clients.get(key.index as usize)?.as_ref()?;
+        client.charge.is_subscriber.then_some(client.publisher_wait)
     }
 
     /// Whether `key` is a client that mostly holds replies, and has not had the time to read them.
@@ -223,7 +228,7 @@ impl ClientBudget {
         key: ConnKey,
         bytes: usize,
         output: usize,
-        is_subscriber: bool,
+        topics: &Topics,
     ) {
         if !self.is_enabled() {
             return;
@@ -234,16 +239,27 @@ impl ClientBudget {
             self.proxied.clients.resize(index + 1, None);
         }
 
-        let charge = Charge { bytes, referenced: 0, is_evictable: bytes >= MIN_EVICTED_BYTES };
+        let is_evictable = bytes >= MIN_EVICTED_BYTES;
+        let is_subscriber = topics.0.iter().any(|names| !names.is_empty());
+        let charge = Charge { bytes, referenced: 0, is_evictable, is_subscriber };
+
         let previous = self.proxied.clients[index];
         let stalled_since =
             previous.filter(|it| it.output <= output).and_then(|it| it.stalled_since);
         let undelivered = previous.map_or(0, |it| it.undelivered);
+        let publisher_wait =
+            previous.filter(|_| output > 0).map_or(Nanos(0), |it| it.publisher_wait);
         self.proxied.clients[index] =
-            Some(ProxiedClient { key, charge, output, stalled_since, is_subscriber, undelivered });
+            Some(ProxiedClient { key, charge, output, stalled_since, publisher_wait, undelivered });
 
-        self.total -= previous.map_or(0, |it| it.charge.bytes);
+        self.remove(previous.map(|it| it.charge).unwrap_or_default());
         self.add(charge);
+
+        let is_known =
+            || self.proxied.topics.get(&key).is_some_and(|it| it.memory() == topics.memory());
+        if is_subscriber && output >= MIN_EVICTED_BYTES && self.is_tight() && !is_known() {
+            self.proxied.topics.insert(key, topics.clone());
+        }
     }
 
     /// Forgets a client of the proxy port. Returns `false` if `key` is no such client.
@@ -253,7 +269,8 @@ impl ClientBudget {
             return false;
         };
 
-        self.total -= client.charge.bytes;
+        self.remove(client.charge);
+        self.proxied.topics.remove(&key);
         true
     }
 
@@ -344,14 +361,20 @@ impl ClientBudget {
         }
 
         let previous = std::mem::replace(&mut self.charges[index], charge);
-        self.total -= previous.bytes;
-        self.referenced -= previous.referenced;
+        self.remove(previous);
         self.add(charge);
+    }
+
+    fn remove(&mut self, charge: Charge) {
+        self.total -= charge.bytes;
+        self.referenced -= charge.referenced;
+        self.subscribed -= charge.subscriber_bytes();
     }
 
     fn add(&mut self, charge: Charge) {
         self.total += charge.bytes;
         self.referenced += charge.referenced;
+        self.subscribed += charge.subscriber_bytes();
 
         if charge.is_evictable {
             self.largest = self.largest.max(charge.bytes);
@@ -370,6 +393,7 @@ impl ClientBudget {
         self.charges.clear();
         self.total = 0;
         self.referenced = 0;
+        self.subscribed = 0;
         self.largest = 0;
 
         let mut evictable = Vec::new();
@@ -419,6 +443,10 @@ impl ClientBudget {
         self.configured > 0 && usage > self.configured
     }
 
+    fn is_far_exceeded(&self, others: OtherShards) -> bool {
+        self.usage(others) > self.limit + self.limit / GROWTH_DIVISOR
+    }
+
     /// Whether closing this shard's largest client is the next remedy.
     fn must_evict(&self, others: OtherShards) -> bool {
         self.is_exceeded(others) && self.candidate() >= others.candidate
@@ -426,24 +454,25 @@ impl ClientBudget {
 
     /// Starts or ends an excess, and returns the hold that it needs.
     fn follow_excess(&mut self, others: OtherShards, now: Nanos) -> Hold {
+        if let Some(excess) = &mut self.excess {
+            self.uncounted_wait = self.uncounted_wait.after(now.since(excess.checked_at));
+            excess.checked_at = excess.checked_at.max(now);
+        }
         if !self.is_exceeded(others) {
             self.excess = None;
             return Hold::None;
         }
 
         let usage = self.usage(others);
-        let excess = self.excess.get_or_insert(Excess {
-            since: now,
-            first_usage: usage,
-            subscriber_read_at: now,
-        });
+        let new = Excess { since: now, first_usage: usage, has_grown: false, checked_at: now };
+        let excess = self.excess.get_or_insert(new);
+        excess.has_grown = usage > excess.first_usage.max(self.limit) + self.limit / GROWTH_DIVISOR;
 
-        if usage > excess.first_usage.max(self.limit) + self.limit / GROWTH_DIVISOR {
+        if self.total - self.subscribed <= self.share / GROWTH_DIVISOR {
+            Hold::Publishers // holding the other clients would free next to nothing
+        } else if excess.has_grown {
             Hold::All
-        } else if excess.holds_publishers(now) {
-            Hold::Publishers
         } else {
-            // A client that is reading a long reply must not stop all publishers.
             Hold::LongReplies
         }
     }
@@ -598,10 +627,12 @@ impl RespServer {
         let mut hold = self.client_budget.follow_excess(others, now);
         if hold != Hold::None && now >= self.client_budget.next_recount {
             self.client_budget.next_recount = now.after(RECOUNT_INTERVAL);
+            self.hold_publishers(cx);
             self.evict_clients(cx, hold);
             hold = self.client_budget.follow_excess(others, now);
         }
 
+        cx.node[usize::from(cx.shard.id.0)].slow_topics.set_holding(hold != Hold::None);
         let retried = self.budget_hold.update(hold, &cx.node[0].budget_holds, now);
         if retried.is_empty() && !self.budget_hold.is_active() {
             return;
@@ -614,6 +645,37 @@ impl RespServer {
                 conn.make_runnable(&mut cross.runnable);
             }
         }
+    }
+
+    /// Makes the publishers of the subscribers with unread messages wait, as long as those have time left.
+    fn hold_publishers<D: Driver>(&mut self, cx: &Context<'_, D>) {
+        let ClientBudget { uncounted_wait, slow_subscribers, proxied, .. } =
+            &mut self.client_budget;
+        let waited = std::mem::take(uncounted_wait);
+        let has_time_left = |total: &mut Nanos| {
+            *total = total.after(waited);
+            *total < MAX_PUBLISHER_WAIT
+        };
+        let mut slow = Vec::new();
+
+        for conn in self.conns.iter_mut() {
+            if conn.session.is_subscriber()
+                && conn.pending_output() >= MIN_EVICTED_BYTES
+                && has_time_left(&mut conn.publisher_wait)
+            {
+                slow.extend(conn.session.topics.as_deref().map(|topics| (conn.key, topics)));
+            }
+        }
+        for client in proxied.clients.iter_mut().flatten() {
+            if client.charge.is_subscriber
+                && client.output >= MIN_EVICTED_BYTES
+                && has_time_left(&mut client.publisher_wait)
+            {
+                slow.extend(proxied.topics.get(&client.key).map(|topics| (client.key, topics)));
+            }
+        }
+
+        slow_subscribers.publish(&slow, &cx.node[usize::from(cx.shard.id.0)].slow_topics);
     }
 
     fn evict_clients<D: Driver>(&mut self, cx: &mut Context<'_, D>, hold: Hold) {
@@ -690,17 +752,27 @@ impl RespServer {
     /// Whether the largest client gets more time to shrink by reading its replies.
     fn may_still_read<D: Driver>(&mut self, cx: &Context<'_, D>, key: ConnKey, hold: Hold) -> bool {
         let now = cx.now.mono;
+        let is_flooded = cx.node[usize::from(cx.shard.id.0)].slow_topics.is_bypassed()
+            && self.client_budget.is_far_exceeded(OtherShards::read(cx));
         let Some(excess) = &mut self.client_budget.excess else { return false };
         let is_new_excess = excess.is_new(now);
+
+        let holds_all = hold.max(cx.node[0].budget_holds.strictest()) == Hold::All;
+        let is_overrun = is_flooded
+            || holds_all && !is_new_excess
+            || excess.has_grown && now.since(excess.since) >= MAX_GROWN_EXCESS;
+        let has_time_left =
+            |publisher_wait: Nanos| publisher_wait < MAX_PUBLISHER_WAIT && !is_overrun;
+
         let Some(conn) = self.conns.peek(key) else {
             let proxied = &self.client_budget.proxied;
-            if !proxied.may_still_read(key, now) {
-                return false;
-            }
 
-            return proxied.is_subscriber(key) && excess.wait_for_subscriber(hold, now)
-                || is_new_excess;
+            return proxied.may_still_read(key, now)
+                && proxied.publisher_wait(key).map_or(is_new_excess, has_time_left);
         };
+        if conn.session.is_subscriber() && !has_time_left(conn.publisher_wait) {
+            return false;
+        }
 
         // Reading does not free requests, transactions or subscriptions.
         if conn.pending_output() < Charge::of(conn).bytes / 2 {
@@ -718,7 +790,7 @@ impl RespServer {
 
         let is_reading = now.since(conn.send.since()) < READ_TIME;
         if conn.session.is_subscriber() {
-            return is_reading && excess.wait_for_subscriber(hold, now);
+            return is_reading;
         }
 
         // The hold bounds a client's own replies, so it may take its time as long as it reads.
@@ -739,7 +811,7 @@ mod tests {
     }
 
     fn evictable(bytes: usize) -> Charge {
-        Charge { bytes, referenced: 0, is_evictable: true }
+        Charge { bytes, is_evictable: true, ..Charge::default() }
     }
 
     fn budget(shards: usize) -> ClientBudget {
@@ -818,8 +890,7 @@ mod tests {
     fn only_an_excess_that_grows_holds_all_commands() {
         let mut budget = budget(1);
         budget.charge(key(0), evictable(3_000));
-        assert_eq!(budget.follow_excess(ALONE, Nanos(0)), Hold::Publishers);
-        assert_eq!(budget.follow_excess(ALONE, READ_TIME), Hold::LongReplies);
+        assert_eq!(budget.follow_excess(ALONE, Nanos(0)), Hold::LongReplies);
 
         budget.charge(key(1), evictable(200));
         assert_eq!(budget.follow_excess(ALONE, READ_TIME), Hold::All);
@@ -829,13 +900,23 @@ mod tests {
     }
 
     #[test]
+    fn subscribers_hold_only_publishers() {
+        let mut budget = budget(1);
+
+        for bytes in [1_001, 3_000] {
+            budget.charge(key(0), Charge { is_subscriber: true, ..evictable(bytes) });
+            assert_eq!(budget.follow_excess(ALONE, Nanos(0)), Hold::Publishers);
+        }
+    }
+
+    #[test]
     fn clients_of_the_proxy_port_share_the_budget() {
         let mut budget = ClientBudget { limit: 20_000, share: 20_000, ..ClientBudget::default() };
         budget.charge(key(0), evictable(9_000));
-        budget.update_proxied(key(1), 11_000, 0, false);
+        budget.update_proxied(key(1), 11_000, 0, &Topics::default());
         assert!(!budget.must_evict(ALONE));
 
-        budget.update_proxied(key(1), 12_000, 0, false);
+        budget.update_proxied(key(1), 12_000, 0, &Topics::default());
         let order = budget.recount([(key(0), evictable(9_000))].into_iter());
         assert_eq!(order, [(key(1), 12_000), (key(0), 9_000)]);
         assert!(budget.must_evict(ALONE));
@@ -848,15 +929,15 @@ mod tests {
     #[test]
     fn a_client_of_the_proxy_port_has_time_to_read_its_replies() {
         let mut budget = budget(1);
-        budget.update_proxied(key(0), 9_000, 8_000, false);
-        budget.update_proxied(key(1), 9_000, 8_000, false);
-        budget.update_proxied(key(2), 9_000, 100, false);
+        budget.update_proxied(key(0), 9_000, 8_000, &Topics::default());
+        budget.update_proxied(key(1), 9_000, 8_000, &Topics::default());
+        budget.update_proxied(key(2), 9_000, 100, &Topics::default());
         budget.proxied.watch_outputs(Nanos(0));
         assert!(budget.proxied.may_still_read(key(0), Nanos(1)));
         assert!(!budget.proxied.may_still_read(key(2), Nanos(1)), "it mostly holds requests");
 
-        budget.update_proxied(key(0), 9_500, 8_500, false);
-        budget.update_proxied(key(1), 8_000, 7_000, false);
+        budget.update_proxied(key(0), 9_500, 8_500, &Topics::default());
+        budget.update_proxied(key(1), 8_000, 7_000, &Topics::default());
         assert!(!budget.proxied.may_still_read(key(0), READ_TIME));
         assert!(budget.proxied.may_still_read(key(1), READ_TIME));
     }

@@ -25,6 +25,7 @@ use super::input::input_buffer::Input;
 use super::migration::Mobility;
 use super::output::OutputStall;
 use super::output::export::Export;
+use super::output::pubsub::TrailingMessages;
 
 /// Approximate memory of an argument of a blocked command, without its bytes. Most are keys, each
 /// with a place in a queue of blocked clients.
@@ -124,6 +125,9 @@ pub(super) struct Conn {
     /// Whether execution is suspended until the client reads some of its replies.
     pub(super) over_output_limit: bool,
     pub(super) stall: OutputStall,
+    pub(super) messages: TrailingMessages,
+    /// How long publishers have waited for this subscriber since it last caught up.
+    pub(super) publisher_wait: Nanos,
     /// The connection's running SYNC or CL.EXPORT.
     pub(super) export: Option<Box<Export>>,
     /// Whether further commands wait because the client wrote while the journal's disk writes were
@@ -186,6 +190,8 @@ impl Conn {
             reads: Default::default(),
             over_output_limit: false,
             stall: OutputStall::default(),
+            messages: TrailingMessages::default(),
+            publisher_wait: Nanos(0),
             export: None,
             awaits_journal: false,
             postponed: false,

@@ -1,8 +1,8 @@
 //! The Redis server's part in the planned end of connections: it stops a client's commands, waits
 //! until the started ones are committed, and then gives up the socket. `shard::drain` does the rest.
 //!
-//! A blocked command ends without a reply. The link of a proxy port ends with [`LINK_DRAINED`], so
-//! that the proxy sends its remaining commands to the next primary.
+//! A command that is blocked, or that CLIENT PAUSE holds, ends without a reply. The link of a proxy port
+//! ends with [`LINK_DRAINED`], so that the proxy sends its remaining commands to the next primary.
 
 #![forbid(unsafe_code)]
 
@@ -84,6 +84,10 @@ impl Conn {
         self.has_held_reply || !self.reply.is_empty() || is_running && !self.is_blocked_on_key()
     }
 
+    fn has_only_messages(&self) -> bool {
+        self.messages.covers(&self.session, self.pending_output())
+    }
+
     /// Advances the drain up to [`Stage::Finishing`], as far as `scope` allows.
     fn stop_commands<D: Driver>(&mut self, cx: &Context<'_, D>, scope: DrainScope, reason: Reason) {
         let now = cx.now.mono;
@@ -99,7 +103,11 @@ impl Conn {
             Some(_) => return,
         };
 
-        let is_due = if scope == DrainScope::Started || self.closing.is_some() {
+        // Neither a pause nor a subscriber that does not read may end before the node does.
+        let is_held = self.postponed && cx.shard.pause.at(cx.now).is_some()
+            || self.over_output_limit && self.has_only_messages();
+
+        let is_due = if scope == DrainScope::Started || self.closing.is_some() || is_held {
             true
         } else if self.is_own_link() {
             self.is_idle() && now.since(self.session.last_seen.mono) >= OWN_LINK_IDLE_TIME
@@ -236,7 +244,8 @@ impl RespServer {
         self.drain.is_pending =
             self.conns.iter().any(must_end) || ends_links && cx.node[0].placement.has_moves();
 
-        if !self.drain.is_pending && cx.is_handing_over() {
+        // A script may outlive its client, and keeps the shard from stepping down.
+        if !self.drain.is_pending && cx.is_handing_over() && !self.runs_script() {
             cx.report_clients_drained();
         }
     }
@@ -280,11 +289,14 @@ impl RespServer {
         }
 
         conn.wait_guard = None;
+        let unsent_bytes = replies.as_ref().map_or(0, Payload::left) + conn.pending_output();
+        let has_only_messages = conn.messages.covers(&conn.session, unsent_bytes);
         let output = LastOutput {
             unsent: replies,
             is_sending: conn.send.in_flight() > 0 && !conn.has_held_reply,
             is_shut_down: conn.send.is_lingering(),
             has_peer_ended: conn.ended,
+            has_only_messages,
         };
         cx.drain_socket(key, output);
         self.remove_client(cx, key, reason);

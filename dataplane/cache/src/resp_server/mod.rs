@@ -30,6 +30,7 @@ mod output;
 mod rebalance;
 mod relayed;
 mod replica;
+mod slow_subscribers;
 mod socketless;
 mod timers;
 mod work;
@@ -58,7 +59,7 @@ use store::stats::ShardStats;
 use store::{BlobSource, DumpChunk, DumpError};
 
 use crate::publish::Publisher;
-use crate::shard::NewAddresses;
+use crate::shard::{NewAddresses, ShardClock};
 pub(crate) use backup::BackupSockets;
 pub(crate) use blocking::awaited_filter::AwaitedFilter;
 use blocking::blocked::BlockedClients;
@@ -82,6 +83,7 @@ pub(crate) use migration::MovedClient;
 use output::export::ExportQueue;
 use output::replies::Replies;
 use rebalance::{Moved, Rebalance};
+pub(crate) use slow_subscribers::SlowTopics;
 pub(crate) use socketless::SocketlessEvent;
 use timers::Timer;
 
@@ -98,6 +100,8 @@ pub(crate) struct Setup {
     pub(crate) new_addresses: Arc<NewAddresses>,
     /// Counters of this shard's event loop.
     pub(crate) stats: Arc<LoopStats>,
+    /// Gets the clock readings of timed commands.
+    pub(crate) clock: Arc<ShardClock>,
     /// Allocates large values for the shard's store.
     pub(crate) blobs: BlobSource,
     /// Statistics of all shards of the node.
@@ -271,6 +275,7 @@ impl RespServer {
                 setup.node_info,
                 (setup.settings, setup.new_addresses),
                 setup.stats.clone(),
+                setup.clock,
                 setup.shards,
             ),
             stats: setup.stats,

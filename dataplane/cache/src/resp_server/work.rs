@@ -185,10 +185,6 @@ impl RespServer {
 
     /// Closes idle clients, because the node is shutting down.
     pub(crate) fn drain<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        if cx.shard.pause.at(cx.now).is_some() {
-            cx.shard.pause.end();
-            self.follow_pause(cx);
-        }
         if cx.shard.settings.abandons_scripts
             && self.cross.as_ref().is_some_and(|it| !it.busy.is_empty())
         {

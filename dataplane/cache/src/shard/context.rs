@@ -14,11 +14,11 @@ use shards::settings::Settings;
 use shards::time::{Nanos, Now};
 use store::NextTick;
 
-use super::CacheHandle;
 use super::commit::Commit;
 use super::departures::Departures;
 use super::drain::DrainingSockets;
 use super::links::Mesh;
+use super::{CacheHandle, ShardClock};
 use crate::publish::Subscriber;
 
 /// Maximum entries that key expiry visits per event loop iteration: about 10 us.
@@ -42,8 +42,9 @@ pub struct Context<'a, D> {
     /// The handles of all shards, by ID. The first also holds node-wide state, such as client
     /// counts.
     pub node: &'a [Arc<CacheHandle>],
-    /// When this event loop iteration began, or last took commands from another shard.
+    /// When this event loop iteration began, or last read the clock for a command (`shard::clock`).
     pub now: Now,
+    pub(super) clock: &'a ShardClock,
     pub(super) registry: &'a mut ConnRegistry,
     pub(super) departures: &'a mut Departures,
     pub(super) draining_sockets: &'a mut DrainingSockets,
@@ -71,13 +72,6 @@ impl<D: Driver> Context<'_, D> {
     pub(crate) fn for_request(&mut self) -> RequestParts<'_, D> {
         let Self { driver, shard, mesh, node, now, .. } = self;
         RequestParts { driver, shard, node, mesh: mesh.as_deref_mut(), now: *now }
-    }
-
-    /// Reads the clock again, for commands from another shard. Their clients may have sent them after
-    /// this iteration began, and a command must not see a time before its request.
-    /// The shard must then catch up with the log, before any key expires by the new time.
-    pub(crate) fn refresh_clock(&mut self) {
-        self.now = self.driver.now();
     }
 
     /// A clock for durations that stands still in pauses.

@@ -25,6 +25,8 @@ use super::Context;
 const CHECK_INTERVAL: Nanos = millis(50);
 /// How long a former client may read none of its last replies. A stop has its own deadline.
 pub(crate) const READER_TIMEOUT: Nanos = millis(30_000);
+/// How long a stop or an upgrade waits for a subscriber that lacks only messages.
+pub(crate) const MESSAGES_TIMEOUT: Nanos = millis(1_000);
 const CHECKS_PER_TURN: usize = 256;
 /// The kernel's count of unacknowledged bytes includes the FIN.
 const FIN_BYTES: usize = 1;
@@ -75,11 +77,14 @@ pub(crate) struct LastOutput {
     pub(crate) is_shut_down: bool,
     /// Whether the peer has closed its sending side.
     pub(crate) has_peer_ended: bool,
+    /// Whether the unsent output consists of messages, which the node does not owe as it does replies.
+    pub(crate) has_only_messages: bool,
 }
 
 struct DrainingSocket {
     key: ConnKey,
     output: LastOutput,
+    since: Nanos,
     /// When the socket is closed, even with unsent replies. Progress renews it.
     deadline: Nanos,
     /// Bytes in the driver and in the kernel's send queue at the previous check.
@@ -150,7 +155,7 @@ impl<D: Driver> Context<'_, D> {
         let now = self.now.mono;
         let deadline = now.after(READER_TIMEOUT);
         let linger = Linger { last_progress: now, ..Linger::default() };
-        let socket = DrainingSocket { key, output, deadline, undelivered: 0, linger };
+        let socket = DrainingSocket { key, output, since: now, deadline, undelivered: 0, linger };
         self.draining_sockets.sockets.put(Box::new(socket));
         self.draining_sockets.checks.push_back((now.after(CHECK_INTERVAL), key));
 
@@ -198,7 +203,10 @@ impl<D: Driver> Context<'_, D> {
 
             let may_close =
                 socket.output.is_shut_down && socket.linger.may_close(unacknowledged, now);
-            if may_close || now >= socket.deadline {
+            let delays_stop = socket.output.has_only_messages
+                && self.node[0].is_leaving()
+                && now.since(socket.since) >= MESSAGES_TIMEOUT;
+            if may_close || delays_stop || now >= socket.deadline {
                 self.close_draining_socket(key);
             } else {
                 checks.push_back((now.after(CHECK_INTERVAL), key));

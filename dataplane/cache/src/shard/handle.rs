@@ -13,7 +13,7 @@ use store::stats::ShardStats;
 
 use super::addresses::NewAddresses;
 use super::inspection::Inspection;
-use super::{SharedPlacement, SharedRebalance, UpgradeHandle, UpgradePhase};
+use super::{ShardClock, SharedPlacement, SharedRebalance, UpgradeHandle, UpgradePhase};
 use crate::resp_server::PublishedUsage;
 
 /// The state that the control plane requests of a shard.
@@ -61,8 +61,12 @@ pub struct CacheHandle {
     pub memory_pressure: super::MemoryPressure,
     /// The commands that wait for `maxmemory-clients`. Used only on the first shard's handle.
     pub(crate) budget_holds: crate::resp_server::NodeHolds,
+    /// The channels whose publishers wait for this shard's subscribers.
+    pub(crate) slow_topics: crate::resp_server::SlowTopics,
     /// This shard's reservations of slots for blocked clients.
     pub(crate) reservations: crate::resp_server::ReservationProgress,
+    /// The time that has passed within this shard's turns.
+    pub clock: Arc<ShardClock>,
     /// Counters of the event loop.
     pub loop_stats: Arc<LoopStats>,
     /// Counters of commands and keys.

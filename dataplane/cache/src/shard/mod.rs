@@ -4,6 +4,7 @@
 #![forbid(unsafe_code)]
 
 mod addresses;
+mod clock;
 mod commit;
 mod context;
 mod departures;
@@ -36,12 +37,13 @@ mod verification;
 mod verifier;
 
 pub use addresses::NewAddresses;
+pub use clock::ShardClock;
 pub(crate) use commit::SendOutcome;
 pub use commit::ShardStorage;
 pub use context::Context;
 pub(crate) use context::RequestParts;
 pub use drain::DrainScope;
-pub(crate) use drain::{LastOutput, READER_TIMEOUT, ReceivedInput};
+pub(crate) use drain::{LastOutput, MESSAGES_TIMEOUT, READER_TIMEOUT, ReceivedInput};
 pub use eviction_state::EvictionStateHandle;
 pub use handle::{CacheHandle, RunState};
 pub use host::{DecidedThrottle, Handover, ShardHost};

@@ -103,6 +103,7 @@ impl Protocols {
             node_info: shared.node_info,
             settings: shared.settings,
             stats: shared.handle.loop_stats.clone(),
+            clock: shared.handle.clock.clone(),
             new_addresses: shared.node[0].new_addresses.clone(),
             blobs: shared.blobs,
             shards: shared.node.iter().map(|shard| shard.shard_stats.clone()).collect(),
@@ -460,7 +461,16 @@ impl Protocols {
         cx: &mut Context<'_, D>,
         host: &impl ShardHost,
     ) -> io::Result<bool> {
+        // Scripts also call commands in the pauses of this turn.
+        let is_late = cx.has_time_passed();
+        if is_late {
+            cx.refresh_wall_clock();
+        }
         self.filter_client.send(cx, &mut self.resp)?;
+        if is_late {
+            self.resp.catch_up(cx);
+        }
+
         self.resp.work(cx)?;
         self.filter_client.receive(cx, &mut self.resp);
 
@@ -568,6 +578,11 @@ impl Protocols {
 
     pub(super) fn runs_script(&self) -> bool {
         self.resp.runs_script()
+    }
+
+    /// When the oldest script began that the Redis server is running.
+    pub(super) fn oldest_script(&self) -> Option<Nanos> {
+        self.resp.oldest_script()
     }
 
     /// Counts the Redis server's unfinished work.

@@ -13,8 +13,8 @@ use store::journal::Position;
 
 use super::member::ShardMember;
 use super::{CacheServer, Context, Outstanding, ShardHost};
-use crate::replication::ReplicationPort;
 use crate::replication::port::{Command, Mode, PinnedCommand, Route};
+use crate::replication::{ReplicationPort, lease_clock};
 
 /// Maximum number of commands from the replication thread that a shard applies per event loop
 /// iteration, which takes about 0.6 ms.
@@ -118,6 +118,12 @@ impl CacheServer {
         if may_settle {
             member.settle(&self.shard);
         }
+
+        let script_age =
+            self.protocols.oldest_script().map(|since| driver.monotonic().since(since));
+        let script_since = script_age.map_or(0, |age| lease_clock().since(age).0);
+        member.port.flags().script_since.store(script_since, Ordering::Relaxed);
+
         member.refresh_reads(&mut self.shard);
         if self.shard.replica.is_some() {
             self.shard.availability = Availability::NoWrites(READ_ONLY);

@@ -152,6 +152,7 @@ impl CacheServer {
             mesh: self.mesh.as_mut(),
             node: &self.node,
             now: self.now,
+            clock: &self.handle.clock,
             registry: &mut self.registry,
             departures: &mut self.departures,
             draining_sockets: &mut self.draining_sockets,

@@ -151,29 +151,25 @@ pub(crate) fn unsubscribe(c: &mut Context<'_>) -> Done {
 pub(crate) fn publish(c: &mut Context<'_>) -> Done {
     let topic = topic_of(c.spec);
     let (channel, payload) = (c.args.at(1), c.args.at(2));
-    let receivers = publish_message(c.shard, topic, channel, payload);
+
+    let mut receivers = 0;
+    if !c.shard.subscriptions.is_empty() {
+        let message = Publication {
+            topic,
+            channel: channel.into(),
+            payload: payload.into(),
+            is_key_event: false,
+            is_direct: c.counted && !c.in_exec, // a script on several shards sends uncounted parts
+            key_owner: None,
+        };
+        receivers = queue_publication(c.shard, message);
+    }
+
     if topic == Topic::Channel {
         c.shard.publish_to_cluster(channel, payload);
     }
     c.reply.count(receivers);
     Ok(())
-}
-
-/// Publishes to the subscribers that this shard knows. Returns the number of receivers.
-pub(crate) fn publish_message(
-    shard: &mut Shard,
-    topic: Topic,
-    channel: &[u8],
-    payload: &[u8],
-) -> usize {
-    if shard.subscriptions.is_empty() {
-        return 0;
-    }
-    let (channel, payload) = (channel.into(), payload.into());
-    queue_publication(
-        shard,
-        Publication { topic, channel, payload, is_key_event: false, key_owner: None },
-    )
 }
 
 /// Publishes a keyspace notification about `key`.
@@ -184,7 +180,14 @@ pub(crate) fn publish_key_event(shard: &mut Shard, key: &[u8], channel: &[u8], p
             .then(|| shard.port_partition().home(slot_of(key)));
         queue_publication(
             shard,
-            Publication { topic: Topic::Channel, channel, payload, is_key_event: true, key_owner },
+            Publication {
+                topic: Topic::Channel,
+                channel,
+                payload,
+                is_key_event: true,
+                is_direct: false,
+                key_owner,
+            },
         );
     }
 }

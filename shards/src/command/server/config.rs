@@ -10,6 +10,7 @@ use store::stats::Baseline;
 
 use crate::command::connection::handshake::REDIS_VERSION;
 use crate::command::{Args, Availability, CommandError, Context};
+use crate::effects::Slow;
 use crate::settings::{PARAMETERS, Settings, parameter};
 
 type Done = Result<(), CommandError>;
@@ -56,7 +57,20 @@ pub(crate) fn config_set(c: &mut Context<'_>) -> Done {
     c.shard.set_settings(settings);
     c.reply.ok();
     crate::command::audit::record(c);
+    warn_of_ineffective(c);
     Ok(())
+}
+
+/// Logs a warning for each value of a successful CONFIG SET that cannot take effect.
+fn warn_of_ineffective(c: &mut Context<'_>) {
+    for n in (2..c.args.len()).step_by(2) {
+        if let Some(parameter) = parameter(&String::from_utf8_lossy(c.args.at(n)))
+            && let Some(reason) = c.shard.settings.why_ineffective(parameter, c.args.at(n + 1))
+        {
+            let text = format!("CONFIG SET {} cannot take effect: {reason}", parameter.name);
+            c.shard.log_slow(Slow::Warning(text));
+        }
+    }
 }
 
 /// Parameters that Valkey refuses to set, even to their current value.

@@ -24,8 +24,8 @@ use super::request_buffer::{
     Head, Request, RequestBuffer, RequestKind, Requester, Requests, SpanDecoder,
 };
 use crate::command::{
-    Args, CommandSpec, NodeApi, RequestPolicy, Shard, Span, dispatch, execute_read, read_piece,
-    resolve, run_piece,
+    Args, CommandSpec, Flags, NodeApi, RequestPolicy, Shard, Span, dispatch, execute_read,
+    read_piece, resolve, run_piece,
 };
 use crate::ids::{ClientId, ShardId, SlotId};
 use crate::multi_shard::isolation::{MAX_EVICTIONS, WaitTime};
@@ -333,7 +333,8 @@ impl Part {
         let mut run = ClientRun::new(0, false, 0, &writer);
         let mut next_check = ReplyLimit::first_check(shard);
 
-        let waited = WaitTime::between(now.wall_us, self.started_us);
+        let mut waited = WaitTime::between(now.wall_us, self.started_us);
+        let mut may_be_late = false;
         // The pieces of a transaction must set the same deadlines on all shards.
         let is_start_shared = self.parts == 1 || self.atomicity == Atomicity::Locked;
         let waited_by_piece = if is_start_shared { waited } else { WaitTime::default() };
@@ -380,6 +381,11 @@ impl Part {
                 continue;
             }
 
+            if may_be_late && !head.is_piece() {
+                waited = WaitTime::between(now.wall_us, node.wall_clock_us().max(self.started_us));
+                may_be_late = false;
+            }
+            may_be_late |= spec.flags.has(Flags::TIMED);
             shard.waited = if head.is_piece() { waited_by_piece } else { waited };
             if has_long_arguments {
                 adopt_long_arguments(&mut self.long_arguments, n, packer, &mut blobs);

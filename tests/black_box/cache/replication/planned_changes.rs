@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use support::certificates::Authority;
 use support::commands::run_with;
 use support::http_node::Folder;
-use support::{Client, Node, Options, eventually, resp};
+use support::{Client, Node, Options, Value, eventually, resp};
 
 use super::standby::{ALONE, await_status, link, start_east, switch_over};
 use super::{Cluster, SOON, apply_until, call, gauge, isolated, try_call};
@@ -123,25 +123,25 @@ fn a_failover_replies_to_direct_and_relayed_clients() {
 
 #[test]
 #[ignore = "ci: slow, needs root"]
-fn a_failover_that_loses_a_reply_is_an_error() {
-    // The script ends only when its client is closed, so it outlasts the drain on any machine.
-    const SCRIPT: &str = "redis.call('INCR', KEYS[1]) \
-        while not redis.call('INFO', 'clients'):find('connected_clients:0') do end";
+fn a_failover_that_a_script_outlasts_is_cancelled() {
+    const SCRIPT: &str = "while not redis.call('GET', KEYS[1]) do end";
 
     isolated(|| {
         let cluster = Cluster::start(|_, options| options);
         cluster.replicate("replicas: 2");
 
-        let reports_the_loss = |_| {
+        let is_cancelled = |_| {
             let primary = cluster.node(cluster.wait_until_in_sync());
             let mut client = Client::connect(primary.resp);
-            client.send(&resp::request(&["EVAL", SCRIPT, "1", "count"]));
+            client.send(&resp::request(&["EVAL", SCRIPT, "1", "never"]));
 
             let output = run_with(primary.admin, &["cluster", "failover"], "");
             println!("{output:?}");
-            !output.good && output.err.contains("1 client(s) may have taken effect without a reply")
+            let is_killed = call(primary, "SCRIPT KILL") == Value::ok();
+
+            !output.good && output.err.contains("the failover is cancelled") && is_killed
         };
-        assert!((0..ATTEMPTS).any(reports_the_loss), "no failover has reported the loss");
+        assert!((0..ATTEMPTS).any(is_cancelled), "no failover was cancelled");
     });
 }
 

@@ -254,6 +254,9 @@ impl FilterClient {
         if call.round.has_replies() {
             return Some(Err(CommandFailure::Unavailable)); // a part of the command has run here
         }
+        if call.stage == Stage::Planned && cx.shard.pause.at(cx.now).is_some() {
+            return Some(Err(CommandFailure::Unavailable)); // the new process would not hold it
+        }
         self.processes.forward(call, now)
     }
 

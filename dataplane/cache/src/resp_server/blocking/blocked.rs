@@ -17,7 +17,7 @@ use shards::blocking::{
 };
 use shards::command::{CommandSpec, ConnStats, Flags, Group, Shard, resume_blocked};
 use shards::ids::{ClientId, DbId, SlotId};
-use shards::multi_shard::{Participant, ReservationId};
+use shards::multi_shard::{Participant, ReservationId, WaitTime};
 use shards::reply::{Protocol, Reply};
 use shards::reply_queue::Seq;
 use shards::session::Session;
@@ -492,7 +492,15 @@ impl Blocking<'_> {
         session.stands_for = Some((client.shard, number_of(client.conn)));
         let (to, mut reply) = (*reply_to, Reply::new(command.protocol));
         let mut node = self.node.view(self.replies.conns, &*cx.driver, ConnStats::default());
-        if resume_blocked(cx.shard, session, &mut node, command, cx.now, &mut reply) {
+
+        // The command that has woken the client may have been long.
+        if cx.is_clock_stale() {
+            cx.shard.waited = cx.wait_time();
+        }
+        let has_reply = resume_blocked(cx.shard, session, &mut node, command, cx.now, &mut reply);
+        cx.shard.waited = WaitTime::default();
+
+        if has_reply {
             if command.spec.group == Group::Stream && queue.len() > 1 {
                 shared.share(&mut reply, self.blobs);
             }

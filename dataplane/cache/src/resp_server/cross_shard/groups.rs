@@ -147,6 +147,8 @@ impl RespServer {
             let now = cx.now;
             if has_entry_times {
                 cx.now.wall_us = now.wall_us.min(stamp.time);
+            } else if stamp.time > now.wall_us {
+                cx.refresh_wall_clock();
             }
             if part.applies_standby_batches && !self.wait_for_all_slots() {
                 cx.apply_deferred();
@@ -168,7 +170,9 @@ impl RespServer {
                     cx.step_snapshot();
                 }
             }
-            cx.now = now;
+            if has_entry_times {
+                cx.now = now;
+            }
         }
     }
 
@@ -182,6 +186,10 @@ impl RespServer {
         self.refresh_hooks(cx);
         if part.replica_position.is_some() {
             cx.refresh_reads();
+        }
+
+        if cx.is_clock_stale() && cx.shard.partition.key_shards() == 1 {
+            cx.refresh_wall_clock();
         }
 
         let (cross, mesh) = (self.cross.as_mut()?, cx.mesh.as_mut()?);

@@ -208,6 +208,9 @@ impl RespServer {
             let conn = key_of(running.connection());
             self.blocked.note_lock(RemoteConn { shard: running.op.shard, conn });
         }
+        if cx.is_clock_stale() && cx.shard.partition.key_shards() == 1 {
+            cx.refresh_wall_clock();
+        }
         let (cross, mut now) = (self.cross.as_mut()?, cx.now);
         if let Some(limit) = cross.home.oldest_waiting_time().filter(|_| running.is_watch()) {
             now.wall_us = now.wall_us.min(limit);
@@ -374,6 +377,11 @@ impl RespServer {
     #[inline(never)]
     fn forward_slow_log<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         for mut slow in std::mem::take(&mut cx.shard.effects.slow) {
+            if let Slow::Warning(text) = &slow {
+                tracing::warn!("{text}");
+                continue;
+            }
+
             let mut to = ShardId(0);
             if let Slow::Command(command) = &mut slow
                 && let Some((shard, connection)) = command.client_at

@@ -165,8 +165,9 @@ pub(in crate::resp_server) fn look_ahead(
     let mut first = None;
     let mut is_mixed = false;
     let mut count = 0;
+    let mut may_join = until_after_bulk_work();
     for request in conn.queued.iter().take(BATCH_MAX).map_while(queued) {
-        let Some(spec) = request.spec else { break };
+        let Some(spec) = request.spec.filter(|spec| may_join(Some(spec))) else { break };
         let Some(to) = destination(shard, node, &conn.session, spec, &request) else { break };
         if let (0, Destination::Home(home)) = (count, to)
             && (home == shard.id || !(spec.may_write() || may_lead_with_read(shard, node, spec)))
@@ -255,6 +256,29 @@ fn may_change(spec: &'static CommandSpec) -> bool {
     !spec.flags.has(Flags::READONLY)
 }
 
+/// Whether a command sorts or combines whole collections, so that it may take seconds.
+#[inline]
+fn is_bulk_work(spec: &CommandSpec) -> bool {
+    let combines = || {
+        matches!(spec.group, Group::Set | Group::SortedSet | Group::Bitmap)
+            && !spec.keys.is_single()
+    };
+
+    spec.flags.has(Flags::TIMED) && (matches!(spec.name, "sort" | "sort_ro") || combines())
+}
+
+/// Returns a test that accepts a pipeline's commands until one follows bulk work. In the same group, that
+/// command would run at once on its own shard, and its TTL could end before its reply is sent.
+fn until_after_bulk_work() -> impl FnMut(Option<&CommandSpec>) -> bool {
+    let mut has_bulk_work = false;
+
+    move |spec| {
+        let is_bulk = spec.is_some_and(is_bulk_work);
+        has_bulk_work |= is_bulk;
+        is_bulk || !has_bulk_work
+    }
+}
+
 /// Whether a request is a command like MGET whose keys have several homes.
 fn is_split(shard: &Shard, session: &Session, spec: &'static CommandSpec, args: &Args<'_>) -> bool {
     Destination::each_key(spec, args).is_some()
@@ -311,7 +335,10 @@ impl RespServer {
             return 0;
         }
 
-        let is_together = |entry: &&BatchEntry| entry.origin == first.origin && entry.fault == 0;
+        let mut may_join = until_after_bulk_work();
+        let is_together = |entry: &&BatchEntry| {
+            entry.origin == first.origin && entry.fault == 0 && may_join(entry.spec)
+        };
         let wanted = entries.iter().take_while(is_together).count();
         let together = &entries[..conn.admit_to_group(wanted, self.client_budget.limit())];
         let writes = together.iter().any(|entry| entry.spec.is_some_and(may_change));

@@ -97,7 +97,8 @@ impl RespServer {
     }
 
     /// Executes the leading requests of one command batch, stopping after any that affects other
-    /// clients. `place` is the batch's index in `remote_batches`. Returns how many were executed.
+    /// clients or takes long. `place` is the batch's index in `remote_batches`. Returns how many
+    /// were executed.
     #[inline(never)]
     pub(in crate::resp_server) fn execute_remote_run<D: Driver>(
         &mut self,
@@ -109,7 +110,7 @@ impl RespServer {
         for entry in entries.iter().take_while(|entry| entry.origin == entries[0].origin) {
             self.execute_remote(cx, place, entry);
             done += 1;
-            if cx.shard.collect_effects() {
+            if cx.shard.collect_effects() || cx.is_clock_stale() {
                 break;
             }
         }
@@ -329,7 +330,7 @@ impl RespServer {
         client: RemoteConn,
         mut grant: Grant,
     ) {
-        let now = cx.now;
+        let mut now = cx.now;
         let is_charged = self.client_budget.is_enabled() && client.shard != cx.shard.id;
         let mut charge = TransitCharge::default();
         let mut reply_bytes = 0;
@@ -340,7 +341,10 @@ impl RespServer {
         {
             cx.now.wall_us = wall_us.unwrap_or(now.wall_us);
             if cx.shard.partition.key_shards() > 1 {
-                cx.shard.waited = WaitTime::between(cx.now.wall_us, cx.driver.now().wall_us);
+                cx.shard.waited = cx.wait_time();
+            } else if cx.is_clock_stale() {
+                cx.refresh_wall_clock();
+                now = cx.now;
             }
             let reply = self.run_one_waiting(cx, client, &waiting);
             cx.shard.waited = WaitTime::default();

@@ -139,7 +139,7 @@ impl RespServer {
         if conn.postponed {
             return Routed::Queued;
         }
-        if self.budget_hold.is_active() && self.budget_hold.intercept(conn, request.spec) {
+        if self.budget_hold.is_active() && self.budget_hold.intercept(handles, conn, request) {
             return Routed::Queued;
         }
 
@@ -195,7 +195,15 @@ impl RespServer {
         cx: &mut Context<'_, D>,
         key: ConnKey,
     ) {
+        let turn_time = cx.now.mono;
         self.catch_up(cx);
+        self.follow_clock(cx);
+
+        self.execute_queued(cx, key);
+        cx.now.mono = turn_time;
+    }
+
+    fn execute_queued<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         self.charge_long_replies(cx, key); // other shards may just have replied
         let alive = |conn: &Conn| conn.closing.is_none();
         let Some(mut conn) = self.conns.take_if(key, alive) else { return };
@@ -258,7 +266,9 @@ impl RespServer {
             }
 
             // A blocked client is served before the next request, which could take its element.
-            if (cx.shard.collect_effects() || conn.reply.bytes.len() >= charge_at)
+            if (cx.shard.collect_effects()
+                || conn.reply.bytes.len() >= charge_at
+                || cx.is_clock_stale())
                 && let Some(cross) = &mut self.cross
             {
                 conn.make_runnable(&mut cross.runnable);

@@ -33,6 +33,9 @@ fn chunk_of(queue: &mut [BatchEntry], n: usize) -> &mut [BatchEntry] {
 
 /// Maximum number of steps of incremental operations per event loop iteration: about 200 us.
 const LONG_STEPS: usize = 8;
+/// How often the clock is read for one command. The parts in the log may be long, too, and other
+/// shards could keep adding some.
+const MAX_CLOCK_CATCH_UPS: usize = 8;
 
 impl RespServer {
     /// Executes the current batch and clears it.
@@ -46,8 +49,9 @@ impl RespServer {
     #[inline(never)]
     fn execute_batch<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if self.cross.as_ref().is_some_and(|cross| !cross.remote_batches.is_empty()) {
-            cx.refresh_clock();
+            cx.refresh_clock(); // their clients may have sent them after this turn began
         }
+        let turn_time = cx.now.mono;
         self.check_pause(cx); // another shard may have started a pause
         self.refresh_hooks(cx);
         cx.refresh_reads();
@@ -69,6 +73,7 @@ impl RespServer {
             // Prefetching gains nothing for a single request.
             self.execute_until(cx, &batch, &queue, 0, queue.len());
         }
+        cx.now.mono = turn_time;
         batch.entries = queue;
         for key in &batch.from_unread {
             self.forget_executed(*key);
@@ -78,6 +83,27 @@ impl RespServer {
         batch.clear();
         self.spare_batch = Some(std::mem::replace(&mut self.batch, batch));
         self.advance(cx);
+    }
+
+    /// Gives the next command the current time, if long work has preceded it. The caller must restore
+    /// the turn's monotonic time after its commands.
+    #[inline(always)]
+    pub(super) fn follow_clock<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        if cx.is_clock_stale() {
+            self.advance_clock(cx);
+        }
+    }
+
+    #[cold]
+    fn advance_clock<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        for _ in 0..MAX_CLOCK_CATCH_UPS {
+            cx.refresh_clock();
+            self.catch_up(cx);
+
+            if !cx.is_clock_stale() {
+                break;
+            }
+        }
     }
 
     /// Executes a batch of Redis requests in chunks, with CPU cache prefetching: while one chunk
@@ -117,6 +143,8 @@ impl RespServer {
         end: usize,
     ) -> usize {
         while at < end {
+            self.follow_clock(cx);
+
             let first = at;
             at += match self.cross {
                 None => self.execute_here(cx, batch, &queue[at..end]),
@@ -167,7 +195,7 @@ impl RespServer {
     }
 
     /// Executes one client's leading requests without routing them, stopping after any that affects
-    /// other clients or has a long reply. Returns how many were executed.
+    /// other clients, has a long reply or takes long. Returns how many were executed.
     fn execute_here<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -202,7 +230,10 @@ impl RespServer {
                 self.apply_flow(cx, &mut conn, spec, flow);
                 break;
             }
-            if cx.shard.collect_effects() || conn.reply.bytes.len() >= charge_at {
+            if cx.shard.collect_effects()
+                || conn.reply.bytes.len() >= charge_at
+                || cx.is_clock_stale()
+            {
                 break;
             }
         }
@@ -244,7 +275,7 @@ impl RespServer {
                 last = Some((entry.spec, routed));
                 break;
             }
-            if conn.reply.bytes.len() >= charge_at {
+            if conn.reply.bytes.len() >= charge_at || cx.is_clock_stale() {
                 break;
             }
         }

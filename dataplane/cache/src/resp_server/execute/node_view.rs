@@ -18,7 +18,7 @@ use store::stats::ShardStats;
 use crate::publish::{Publisher, UpdateError};
 use crate::resp_server::client_table::ClientTable;
 use crate::resp_server::conn::Conn;
-use crate::shard::NewAddresses;
+use crate::shard::{NewAddresses, ShardClock};
 
 /// The log target of this module, which log filters and JSON logs depend on.
 const LOG_TARGET: &str = "dataplane::resp_server::node_view";
@@ -29,6 +29,7 @@ pub(in crate::resp_server) struct Node {
     settings: Publisher<Settings>,
     new_addresses: Arc<NewAddresses>,
     stats: Arc<LoopStats>,
+    clock: Arc<ShardClock>,
     shards: Vec<Arc<ShardStats>>,
 }
 
@@ -48,9 +49,10 @@ impl Node {
         node_info: NodeInfo,
         (settings, new_addresses): (Publisher<Settings>, Arc<NewAddresses>),
         stats: Arc<LoopStats>,
+        clock: Arc<ShardClock>,
         shards: Vec<Arc<ShardStats>>,
     ) -> Self {
-        Self { node_info, settings, new_addresses, stats, shards }
+        Self { node_info, settings, new_addresses, stats, clock, shards }
     }
 
     /// Creates the view for a command. `own` holds the calling connection's statistics.
@@ -144,7 +146,14 @@ impl<D: Driver> NodeApi for NodeView<'_, D> {
 
     /// The clock stands still in pauses, so that SLOWLOG and the limits of scripts do not count them.
     fn monotonic(&self) -> Nanos {
-        self.driver.monotonic().since(quota::paused().since(self.paused_before))
+        let now = self.driver.monotonic();
+        self.node.clock.record(now);
+
+        now.since(quota::paused().since(self.paused_before))
+    }
+
+    fn wall_clock_us(&self) -> u64 {
+        self.driver.now().wall_us
     }
 
     fn shard_stats(&self) -> &[Arc<ShardStats>] {

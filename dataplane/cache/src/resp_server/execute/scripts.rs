@@ -99,6 +99,14 @@ impl RespServer {
             || self.cross.as_ref().is_some_and(|it| !it.scripts.is_empty() || !it.busy.is_empty())
     }
 
+    /// When the oldest script began that is suspended here, or that this shard coordinates.
+    pub(crate) fn oldest_script(&self) -> Option<Nanos> {
+        let suspended = self.scripts.iter().map(|script| script.since.mono);
+        let coordinated = self.cross.as_ref().and_then(|cross| cross.scripts.first());
+
+        suspended.chain(coordinated.map(|(_, since)| *since)).min()
+    }
+
     /// Whether the lock ID `op` belongs to a suspended script, which releases its locks when it
     /// ends.
     pub(in crate::resp_server) fn is_script(&self, op: OpId) -> bool {

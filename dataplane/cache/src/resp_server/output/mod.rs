@@ -155,6 +155,7 @@ impl RespServer {
         conn.send.settle(cx.now.mono);
         conn.session.last_seen = cx.now; // a reading client is not idle
         if conn.reply.is_empty() {
+            conn.publisher_wait = Nanos(0);
             self.after_output(cx, key);
         } else {
             conn.send.enlist(key, &mut self.dirty);

@@ -196,6 +196,7 @@ impl Pushes<'_> {
                 conn.order.buffer(&mut conn.reply).append_copy(message);
             }
         }
+        conn.messages.add(&conn.session, message.len());
         self.budget.charge_push(conn, message);
         conn.send.enlist(conn.key, self.dirty);
     }

@@ -9,11 +9,12 @@ use driver::conn::{Pool, SendList};
 use driver::{ConnKey, Driver};
 use shards::pubsub::{Publication, Subscriber};
 use shards::reply::{Protocol, Reply};
-use shards::session::{KEY_EVENT_LINK_NAME, ServerMode};
+use shards::session::{KEY_EVENT_LINK_NAME, ServerMode, Session};
 use store::pace;
 use store::{Blob, BlobSource};
 
 use crate::resp_server::client_table::ClientTable;
+use crate::resp_server::slow_subscribers::record_bypass;
 use crate::resp_server::{ClientBudget, Message, RespServer};
 use crate::shard::{Context, message};
 
@@ -32,6 +33,42 @@ pub(in crate::resp_server) fn number_of(key: ConnKey) -> u64 {
 
 pub(in crate::resp_server) fn key_of(number: u64) -> ConnKey {
     ConnKey { index: (number >> 32) as u32, generation: number as u32 }
+}
+
+/// The messages that a client has got since its last reply. A stop does not wait for those.
+#[derive(Debug, Default)]
+pub(in crate::resp_server) struct TrailingMessages {
+    bytes: usize,
+    /// The client's count of commands at the last message.
+    commands: u64,
+}
+
+impl TrailingMessages {
+    #[inline]
+    pub(super) fn add(&mut self, session: &Session, bytes: usize) {
+        if self.has_later_reply(session) {
+            self.bytes = 0;
+        }
+
+        self.bytes += bytes;
+        self.commands = session.commands;
+    }
+
+    /// Whether a subscriber's or monitor's last `unsent_bytes` are all messages.
+    pub(in crate::resp_server) fn covers(&self, session: &Session, unsent_bytes: usize) -> bool {
+        session.is_listening() && !self.has_later_reply(session) && unsent_bytes <= self.bytes
+    }
+
+    /// With RESP2, a subscriber's PING only checks the connection, and its reply is like a message.
+    #[inline]
+    fn has_later_reply(&self, session: &Session) -> bool {
+        let is_check = || {
+            session.protocol == Protocol::Resp2
+                && session.last_command.is_some_and(|spec| spec.name == "ping")
+        };
+
+        session.commands != self.commands && !is_check()
+    }
 }
 
 /// The connections that get messages without a request: subscribers, monitors and tracking clients.
@@ -55,6 +92,10 @@ impl Pushes<'_> {
     /// Sends the last command's publications to the shards that have subscribers.
     pub(in crate::resp_server) fn send_publications<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         for (publication, shards) in std::mem::take(&mut cx.shard.effects.publish) {
+            if !publication.is_direct && !cx.node[0].budget_holds.is_empty() {
+                record_bypass(cx.node, publication.topic, &publication.channel);
+            }
+
             for shard in shards {
                 if shard == cx.shard.id {
                     self.deliver(cx, &publication);
@@ -99,6 +140,7 @@ impl Pushes<'_> {
                 // This never splits a reply: replies are encoded whole, and the subscription's
                 // confirmation precedes it.
                 conn.reply.append_copy(form);
+                conn.messages.add(&conn.session, form.len());
                 budget.charge_push(conn, form);
                 conn.send.enlist(conn.key, dirty);
             }

@@ -68,6 +68,11 @@ impl<D: Driver> SharedDriver<D> {
         self.expects_pauses.set(expects_pauses);
     }
 
+    /// Reads the clocks, unless the driver is in the middle of a call.
+    pub fn try_now(&self) -> Option<Now> {
+        self.driver.try_borrow().ok().map(|driver| driver.now())
+    }
+
     /// Whether [`Self::poll`] may be called: pauses are expected, the driver is not in use, and less
     /// than `max_bytes` wait for the paused work.
     pub fn can_poll(&self, max_bytes: usize) -> bool {

@@ -175,7 +175,7 @@ fn a_planned_handover_replies_to_all_commands_of_proxy_ports() {
 
 #[test]
 #[ignore = "ci: slow"]
-fn a_planned_handover_awaits_a_slow_command_even_after_its_request_has_lapsed() {
+fn a_requested_failover_awaits_a_slow_command_or_is_cancelled() {
     fn first(world: &mut World) -> &mut Process {
         world.machines[0].process.as_mut().unwrap()
     }
@@ -190,8 +190,12 @@ fn a_planned_handover_awaits_a_slow_command_even_after_its_request_has_lapsed() 
 
         first(&mut world).has_slow_command = !does_command_end;
         world.run_for(false, if does_command_end { 400 } else { 1_000 });
-        assert_eq!(world.map().sets[0].primary, 2);
+        assert_eq!(world.map().sets[0].primary, if does_command_end { 2 } else { 0 });
         assert!(world.map().sets[0].is_handover);
+
+        let former = &first(&mut world).replicator;
+        assert!(!former.is_draining());
+        assert_eq!(former.counters().cancelled_failovers, u64::from(!does_command_end));
     }
 }
 

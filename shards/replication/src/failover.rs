@@ -1,0 +1,82 @@
+//! Decides when a primary begins a failover that an operator has requested, and when it cancels one.
+//!
+//! A primary cannot step down during a script or a long command. It serves while it waits for them, so
+//! that the request never becomes an outage, and SCRIPT KILL still reaches the script.
+
+use base::time::Nanos;
+
+use super::message::Successor;
+use super::millis;
+use super::primary::DRAIN_TIMEOUT;
+
+/// How long a failover waits for scripts and long commands.
+const WAIT_TIMEOUT: Nanos = millis(4_000);
+/// The age from which a script that has begun after the request ends the drain. Waiting for younger ones
+/// while serving would not end beside clients whose scripts overlap.
+const MAX_DRAINED_COMMAND_TIME: Nanos = millis(1_000);
+
+/// A failover that the primary has accepted. The operator's request may lapse meanwhile.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Failover {
+    pub(super) to: Successor,
+    pub(super) since: Nanos,
+}
+
+/// What a primary does for a [`Failover`] now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FailoverStep {
+    Serve,
+    Drain,
+    Cancel,
+}
+
+impl Failover {
+    /// The next step, given the age of the node's `oldest_command` and the start of a running drain.
+    pub(super) fn step(
+        self,
+        oldest_command: Option<Nanos>,
+        draining_since: Option<Nanos>,
+        now: Nanos,
+    ) -> FailoverStep {
+        let waited = now.since(self.since);
+        let max_age = match draining_since {
+            Some(_) => MAX_DRAINED_COMMAND_TIME,
+            None => MAX_DRAINED_COMMAND_TIME.min(waited),
+        };
+
+        if oldest_command.is_some_and(|age| age >= max_age) {
+            if waited >= WAIT_TIMEOUT { FailoverStep::Cancel } else { FailoverStep::Serve }
+        } else if draining_since.is_some_and(|since| now.since(since) >= DRAIN_TIMEOUT) {
+            FailoverStep::Cancel
+        } else {
+            FailoverStep::Drain
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::FailoverStep::{Cancel, Drain, Serve};
+    use super::*;
+
+    #[test]
+    fn each_situation_has_its_step() {
+        let failover = Failover { to: Successor::Any, since: Nanos(0) };
+
+        for (situation, oldest_command, draining_since, now, step) in [
+            ("no script", None, None, 0, Drain),
+            ("an earlier script", Some(60), None, 10, Serve),
+            ("it still runs", Some(4_040), None, 3_990, Serve),
+            ("it outlasts the wait", Some(4_050), None, 4_000, Cancel),
+            ("only later scripts", Some(90), None, 100, Drain),
+            ("one of them runs during the drain", Some(900), Some(100), 910, Drain),
+            ("it is long", Some(1_000), Some(100), 1_010, Serve),
+            ("a late drain has its own time", None, Some(3_900), 7_000, Drain),
+            ("replies are not committed", None, Some(0), 4_000, Cancel),
+        ] {
+            let next =
+                failover.step(oldest_command.map(millis), draining_since.map(millis), millis(now));
+            assert_eq!(next, step, "{situation}");
+        }
+    }
+}
