@@ -70,7 +70,7 @@ pub struct Publication {
     /// Whether the node itself has published the message, as a keyspace notification.
     pub is_key_event: bool,
     /// Whether a client of this node has sent the message as a command of its own, so that it can be
-    /// held for a slow subscriber. Scripts, transactions and key events cannot.
+    /// held for a slow subscriber. Scripts, EXEC and key events cannot.
     pub is_direct: bool,
     /// For a keyspace notification, the shard that owns the key. Where each shard has its own Redis
     /// Cluster port, only clients of that shard's port get the notification. `None` reaches all ports.

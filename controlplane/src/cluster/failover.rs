@@ -32,7 +32,7 @@ pub(super) enum FailoverError {
     TimedOut,
     #[error(
         "the failover is cancelled, because a script or command on node {0} has not ended within 4 s; \
-         that node is still the primary. End the script with SCRIPT KILL, and try again"
+         that node is still the primary. If it is a script, end it with SCRIPT KILL"
     )]
     Cancelled(NodeId),
     #[error(

@@ -262,7 +262,9 @@ impl<D: Driver> SharedFront<D> {
     fn pause(&self, pauses: &mut Pauses) -> Nanos {
         let handle = &self.node[usize::from(self.shard.0)];
         if pauses.error.is_some() || !self.can_pause() {
-            self.driver.try_now().into_iter().for_each(|now| handle.clock.record(now.mono));
+            if let Some(now) = self.driver.try_now() {
+                handle.clock.record(now.mono);
+            }
             return Nanos(0);
         }
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use redis::Pipeline;
+use redis::{Pipeline, Value};
 
 use super::destination::Destination;
 use super::server::{Server, string};
@@ -19,7 +19,7 @@ const CLIENT_NAME: &str = "corelane-import";
 pub(super) enum FlushRefusal {
     #[error("the target was not empty when the import began")]
     NotEmpty,
-    #[error("another import has used the target")]
+    #[error("CLIENT LIST or the count of CLIENT GETNAME shows another import on the target")]
     OtherImport,
     #[error("the import cannot tell whether another one uses the target ({0})")]
     Unknown(String),
@@ -28,8 +28,12 @@ pub(super) enum FlushRefusal {
 /// The number of imports that each server of a target has seen, by its run ID.
 type ImportCounts = BTreeMap<String, u64>;
 
-/// The state of the target at the start of an import, or the reason why no flush may be replayed.
-pub(super) struct FlushGuard(Result<ImportCounts, FlushRefusal>);
+/// The state of the target at the start of an import.
+pub(super) struct FlushGuard {
+    /// An error if no flush may be replayed.
+    imports: Result<ImportCounts, FlushRefusal>,
+    may_have_functions: bool,
+}
 
 /// Makes an import visible to the others. An ACL user that may not do so can still import.
 pub(super) fn announce(server: &mut Server) -> Result<(), String> {
@@ -49,12 +53,23 @@ pub(super) fn is_flush(command: &Words) -> bool {
 impl FlushGuard {
     /// Examines a target to which this import has been announced, and has not written.
     pub(super) fn new(destination: &mut Destination) -> Self {
-        Self(examine(destination))
+        let imports = examine(destination);
+        let may_have_functions = destination.servers().into_iter().any(may_have_functions);
+
+        Self { imports, may_have_functions }
     }
 
-    /// Checks that a flush would only delete what this import has written.
-    pub(super) fn check(&self, destination: &mut Destination) -> Result<(), FlushRefusal> {
-        let before = self.0.as_ref().map_err(Clone::clone)?;
+    /// Checks that `flush` would only delete what this import has written.
+    pub(super) fn check(
+        &self,
+        flush: &Words,
+        destination: &mut Destination,
+    ) -> Result<(), FlushRefusal> {
+        if self.may_have_functions && is(flush, "FUNCTION") {
+            return Err(FlushRefusal::NotEmpty);
+        }
+
+        let before = self.imports.as_ref().map_err(Clone::clone)?;
         let now = import_counts(destination).map_err(FlushRefusal::Unknown)?;
 
         let is_unchanged = now.iter().all(|(id, count)| before.get(id).unwrap_or(&0) == count);
@@ -91,6 +106,12 @@ fn import_counts(destination: &mut Destination) -> Result<ImportCounts, String> 
     };
 
     destination.servers().into_iter().map(count).collect()
+}
+
+fn may_have_functions(server: &mut Server) -> bool {
+    let libraries = server.query_one(redis::cmd("FUNCTION").arg("LIST").clone());
+
+    !matches!(libraries, Ok(Value::Array(libraries)) if libraries.is_empty())
 }
 
 fn connected_imports(server: &mut Server) -> Result<usize, String> {

@@ -11,8 +11,10 @@ use super::primary::DRAIN_TIMEOUT;
 
 /// How long a failover waits for scripts and long commands.
 const WAIT_TIMEOUT: Nanos = millis(4_000);
-/// The age from which a script that has begun after the request ends the drain. Waiting for younger ones
-/// while serving would not end beside clients whose scripts overlap.
+/// No drain begins beside an older script. Waiting for younger ones would not end beside clients whose
+/// short scripts overlap.
+const MAX_SHORT_COMMAND_TIME: Nanos = millis(50);
+/// The age at which such a script ends the drain, so that the primary serves again.
 const MAX_DRAINED_COMMAND_TIME: Nanos = millis(1_000);
 
 /// A failover that the primary has accepted. The operator's request may lapse meanwhile.
@@ -41,7 +43,7 @@ impl Failover {
         let waited = now.since(self.since);
         let max_age = match draining_since {
             Some(_) => MAX_DRAINED_COMMAND_TIME,
-            None => MAX_DRAINED_COMMAND_TIME.min(waited),
+            None => MAX_SHORT_COMMAND_TIME.min(waited),
         };
 
         if oldest_command.is_some_and(|age| age >= max_age) {
@@ -68,7 +70,8 @@ mod tests {
             ("an earlier script", Some(60), None, 10, Serve),
             ("it still runs", Some(4_040), None, 3_990, Serve),
             ("it outlasts the wait", Some(4_050), None, 4_000, Cancel),
-            ("only later scripts", Some(90), None, 100, Drain),
+            ("a later script", Some(200), None, 300, Serve),
+            ("only short later scripts", Some(40), None, 100, Drain),
             ("one of them runs during the drain", Some(900), Some(100), 910, Drain),
             ("it is long", Some(1_000), Some(100), 1_010, Serve),
             ("a late drain has its own time", None, Some(3_900), 7_000, Drain),

@@ -108,7 +108,11 @@ impl StoredCopies {
             );
         }
         let dump_state = match self.dump.state().map_err(at(dump_path))? {
-            FileState::Missing if inventory.has_final_dump => FileState::Removed,
+            FileState::Missing
+                if inventory.has_final_dump && inventory.dump_name == self.dump_name() =>
+            {
+                FileState::Removed
+            }
             FileState::Foreign if inventory.has_final_dump && state == Directory::Used => {
                 // Removing a backup that fails to load must bring the previous keys back.
                 Inventory::update(dir, |it| it.has_final_dump = false).map_err(at(dir))?;
@@ -241,13 +245,16 @@ impl StoredCopies {
             false if self.unread_aof().is_some() => AofUse::Unread,
             false => AofUse::Off,
         };
-        let dump_name = self.dump.path().file_name().map(|it| it.to_string_lossy().into_owned());
         let updated = Inventory::update(dir, |it| {
             it.aof = aof;
-            it.dump_name = dump_name;
+            it.dump_name = self.dump_name();
             it.has_final_dump = false;
         });
         updated.map_err(at(dir))
+    }
+
+    fn dump_name(&self) -> Option<String> {
+        self.dump.path().file_name().map(|it| it.to_string_lossy().into_owned())
     }
 
     /// Records that the RDB file has all keys, and that the server takes no further write.

@@ -4,7 +4,7 @@
 use driver::{ConnKey, Driver, Event, Payload};
 use shards::time::Nanos;
 
-use super::read_splitter::only_listens;
+use super::read_splitter::{begins_subscription, only_listens};
 use super::{LAST_REPLY_TIMEOUT, Relay, State, count_departure};
 use crate::shard::{Context, LastOutput, READER_TIMEOUT, ReceivedInput};
 
@@ -31,7 +31,7 @@ pub(super) struct Pipe {
     in_driver: usize,
     /// Bytes received on this connection.
     pub(super) received: u64,
-    /// Whether the client has subscribed, and has sent nothing but subscriptions and PING since.
+    /// Whether the client has subscribed, and has only changed subscriptions or sent PING since.
     pub(super) is_subscriber: bool,
     drain: ReceivedInput,
 }
@@ -122,8 +122,12 @@ impl Relay {
 
         match event {
             Event::Received(_, buffer) => {
-                pipe.is_subscriber = pipe.is_subscriber && only_listens(cx.driver.bytes(buffer));
-                self.queue(other, cx.driver.bytes(buffer));
+                let bytes = cx.driver.bytes(buffer);
+                pipe.is_subscriber = (pipe.is_subscriber
+                    || is_client && begins_subscription(bytes))
+                    && only_listens(bytes);
+
+                self.queue(other, bytes);
                 if let Some(target) = self.pipe(other).filter(|it| !it.has_input_ended) {
                     target.limit_input(cx.driver);
                 }

@@ -47,19 +47,29 @@ pub(super) fn discard_front(buffer: &mut Vec<u8>, len: usize) {
     }
 }
 
-/// Whether `requests` are complete, and only subscribe or check the connection.
+/// Whether `requests` are complete, and only change subscriptions or check the connection.
 pub(super) fn only_listens(mut requests: &[u8]) -> bool {
     let mut spans = Vec::new();
 
     while let Ok(Step::Request { end }) =
         Parser::new().advance(requests, REQUEST_LIMITS, &mut spans)
-        && command_of(&Args::new(requests, &spans, &[]))
-            .is_some_and(|spec| subscribes(spec) || spec.name == "ping")
+        && command_of(&Args::new(requests, &spans, &[])).is_some_and(|spec| {
+            matches!(spec.name, "ping" | "monitor") || spec.name.ends_with("subscribe")
+        })
     {
         requests = &requests[end..];
         spans.clear();
     }
     requests.is_empty()
+}
+
+/// Whether the first of `requests` is named like SUBSCRIBE. This is cheaper than parsing it.
+pub(super) fn begins_subscription(requests: &[u8]) -> bool {
+    const SUFFIX: &[u8] = b"subscribe\r";
+    let head = &requests[..requests.len().min(32)];
+    let name = head.split(|byte| *byte == b'\n').nth(2).unwrap_or_default();
+
+    name[name.len().saturating_sub(SUFFIX.len())..].eq_ignore_ascii_case(SUFFIX)
 }
 
 fn subscribes(spec: &CommandSpec) -> bool {

@@ -20,7 +20,7 @@ struct Request {
     /// The primary's epoch (failover term) when the failover was requested. The request is dropped
     /// once the epoch changes.
     epoch: u64,
-    /// The failovers that this node had cancelled before. A cancellation covers all earlier requests.
+    /// The failovers that this node had cancelled before. A request to a replica only times out.
     cancelled: u64,
     since: Nanos,
 }

@@ -107,7 +107,8 @@ impl Service {
         let stores = Stores::new(
             ports.shared,
             ports.rings,
-            (&shards, wakers),
+            wakers,
+            &shards,
             (key_shards, rebalance.clone()),
             ports.starts_as_replica,
             lease_clock(),

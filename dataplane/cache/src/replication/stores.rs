@@ -97,7 +97,8 @@ impl Stores {
     pub(super) fn new(
         shared: Arc<Shared>,
         rings: Vec<ShardRings>,
-        (shards, wakers): (&[Arc<CacheHandle>], Vec<Waker>),
+        wakers: Vec<Waker>,
+        shards: &[Arc<CacheHandle>],
         (key_shards, rebalance): (u16, Arc<SharedRebalance>),
         is_held: bool,
         now: Nanos,

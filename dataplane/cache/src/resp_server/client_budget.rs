@@ -611,7 +611,9 @@ impl RespServer {
             return;
         }
 
-        self.client_budget = ClientBudget { limit, share, ..ClientBudget::default() };
+        let slow_subscribers = std::mem::take(&mut self.client_budget.slow_subscribers);
+        self.client_budget =
+            ClientBudget { limit, share, slow_subscribers, ..ClientBudget::default() };
 
         for conn in self.conns.iter() {
             self.client_budget.update(conn);

@@ -137,9 +137,11 @@ fn a_failover_that_a_script_outlasts_is_cancelled() {
 
             let output = run_with(primary.admin, &["cluster", "failover"], "");
             println!("{output:?}");
-            let is_killed = call(primary, "SCRIPT KILL") == Value::ok();
 
-            !output.good && output.err.contains("the failover is cancelled") && is_killed
+            // The failover succeeds if it has come before the script.
+            !output.good
+                && output.err.contains("the failover is cancelled")
+                && call(primary, "SCRIPT KILL") == Value::ok()
         };
         assert!((0..ATTEMPTS).any(is_cancelled), "no failover was cancelled");
     });

@@ -22,6 +22,7 @@ use std::rc::Rc;
 
 use driver::{ConnKey, Driver, Event, Wait};
 use scripting::{CommandFailure, InterpreterFactory, ScriptWaiter};
+use shards::command::{Flags, lookup};
 use shards::quota;
 use shards::time::{Nanos, Now};
 
@@ -254,7 +255,11 @@ impl FilterClient {
         if call.round.has_replies() {
             return Some(Err(CommandFailure::Unavailable)); // a part of the command has run here
         }
-        if call.stage == Stage::Planned && cx.shard.pause.at(cx.now).is_some() {
+
+        let is_read =
+            || lookup(call.command.as_args().at(0)).is_some_and(|it| it.flags.has(Flags::READONLY));
+        let is_paused = cx.shard.pause.at(cx.now).is_some_and(|it| !it.writes_only || !is_read());
+        if call.stage == Stage::Planned && is_paused {
             return Some(Err(CommandFailure::Unavailable)); // the new process would not hold it
         }
         self.processes.forward(call, now)
