@@ -108,6 +108,7 @@ impl Service {
             ports.shared,
             ports.rings,
             wakers,
+            &shards,
             (key_shards, rebalance.clone()),
             ports.starts_as_replica,
             lease_clock(),
