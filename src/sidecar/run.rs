@@ -31,7 +31,7 @@ use crate::node::observe::stalls::{self, StallWatch};
 use crate::node::observe::{host, traces};
 use crate::node::upgrade::UpgradeError;
 use crate::node::upgrade::requests::{Client, Requests};
-use crate::node::upgrade::sidecar::{Predecessor, SidecarError, installed_program};
+use crate::node::upgrade::sidecar::{Predecessor, SidecarError, UpgradeRequest, installed_program};
 
 /// How long a sidecar keeps accepting connections after deregistering, so that all callers learn of
 /// it.
@@ -91,8 +91,6 @@ struct Sidecar {
     usage: UsageKeeper,
     /// The thread that passes the operations of cluster limits to a node.
     limit_link: JoinHandle<()>,
-    /// Whether SIGTERM or SIGINT has arrived, even if its event still waits.
-    is_signalled: Arc<AtomicBool>,
 }
 
 /// Runs a sidecar until a signal stops it, an upgrade replaces it, or its token is rejected.
@@ -197,10 +195,11 @@ fn start(
             program: installed_program(predecessor.as_ref()),
             sockets: sockets.shared,
             keep_streams: options.keep_streams,
+            is_interrupted: is_signalled,
+            running: None,
         },
         usage,
         limit_link,
-        is_signalled,
     };
 
     let agent_sockets = AgentSockets { admin: sockets.admin, dns: sockets.dns, prober };
@@ -320,8 +319,11 @@ impl Sidecar {
             if self.has_started() {
                 on_start.take().into_iter().for_each(|announce| announce());
             }
-            if let Some(requests) = requests {
-                requests.serve_sidecar(|keep_streams| self.upgrade(keep_streams));
+            if !self.upgrader.is_waiting() {
+                self.conclude_upgrade();
+            }
+            if let Some(request) = requests.and_then(Requests::next_for_sidecar) {
+                self.begin_upgrade(request);
             }
         }
 
@@ -362,27 +364,18 @@ impl Sidecar {
         self.routing.proxy.order(RunState::Drain);
     }
 
-    fn upgrade(&mut self, keep_streams: Option<u32>) -> Result<u32, UpgradeError> {
+    fn begin_upgrade(&mut self, request: UpgradeRequest) {
         match self.phase {
-            Phase::Serving => {}
-            Phase::Retired => return Err(UpgradeError::InProgress),
-            _ => return Err(SidecarError::ShuttingDown.into()),
+            Phase::Serving => self.upgrader.begin(request, &self.routing.proxy, &self.agent),
+            Phase::Retired => request.respond(&Err(UpgradeError::InProgress)),
+            _ => request.respond(&Err(SidecarError::ShuttingDown.into())),
         }
+    }
 
-        let proxy = &self.routing.proxy;
-        let is_interrupted = || self.is_signalled.load(Ordering::Relaxed);
-        let outcome = self.upgrader.run(
-            proxy,
-            &mut self.agent,
-            &mut self.usage,
-            keep_streams,
-            &is_interrupted,
-        );
-
-        if proxy.handle.upgrade.phase() == UpgradePhase::Retire {
+    fn conclude_upgrade(&mut self) {
+        if self.upgrader.conclude(&self.routing.proxy, &mut self.agent, &mut self.usage) {
             self.phase = Phase::Retired;
         }
-        outcome
     }
 
     /// Whether the sidecar is serving and known to its callers. A sidecar restored from saved state
@@ -394,6 +387,13 @@ impl Sidecar {
 
     /// Handles an event, and returns whether the proxy needs a new configuration.
     fn handle(&mut self, event: Event, requests: Option<&Requests>) -> bool {
+        // How the sidecar stops depends on whether a new process has taken over.
+        if matches!(event, Event::Signal(SIGTERM | SIGINT) | Event::Agent(AgentEvent::Rejected(_)))
+        {
+            self.upgrader.is_interrupted.store(true, Ordering::Relaxed);
+            self.conclude_upgrade();
+        }
+
         match event {
             Event::Agent(AgentEvent::Changed(snapshot)) => {
                 self.snapshot = Some(snapshot);

@@ -6,7 +6,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use dataplane::limits::LimitService;
 use rustix::process::Pid;
@@ -14,7 +14,7 @@ use sd_notify::NotifyState;
 
 use super::channel::{Channel, Message, Offer, Purpose, SharedSocket};
 use super::inheritance::{channel_to_parent, failure};
-use super::requests::{Event, Requests};
+use super::requests::{Client, Event, Requester, Requests};
 use super::successor::{Launch, MemoryFiles, memory_file};
 use super::{StartError, UpgradeError, program, service_manager};
 
@@ -44,15 +44,21 @@ pub(crate) enum SidecarError {
 }
 
 /// What the old process of a sidecar passes on.
-pub(crate) struct Handover<'a> {
+pub(crate) struct Handover {
     /// The installed binary.
-    pub(crate) program: &'a Path,
-    pub(crate) sockets: &'a [SharedSocket],
+    pub(crate) program: PathBuf,
+    pub(crate) sockets: Vec<SharedSocket>,
     /// The encoded state of the agent.
-    pub(crate) state: &'a [u8],
-    pub(crate) limits: &'a LimitService,
-    /// Returns whether a signal has asked the sidecar to stop.
-    pub(crate) is_interrupted: &'a dyn Fn() -> bool,
+    pub(crate) state: Vec<u8>,
+    pub(crate) limits: Arc<LimitService>,
+    /// Set once the sidecar is to stop, which aborts the upgrade.
+    pub(crate) is_interrupted: Arc<AtomicBool>,
+}
+
+/// A request to upgrade a sidecar. Further ones are refused until it has its response.
+pub(crate) struct UpgradeRequest {
+    client: Client,
+    requester: Requester,
 }
 
 /// The process that has taken a sidecar over.
@@ -64,7 +70,7 @@ pub(crate) struct NewProcess {
     rollback_cause: Option<StartError>,
 }
 
-impl Handover<'_> {
+impl Handover {
     /// Checks the installed binary, starts it, and waits until it accepts connections.
     pub(crate) fn run(&self) -> Result<NewProcess, UpgradeError> {
         if std::process::id() == 1 {
@@ -81,13 +87,13 @@ impl Handover<'_> {
                 offer,
                 sockets: &sockets,
                 files: &files,
-                is_interrupted: self.is_interrupted,
+                is_interrupted: &|| self.is_interrupted.load(Ordering::Relaxed),
             };
             launch.run(None).map(|successor| successor.pid)
         };
 
         launch(Purpose::Check)
-            .map_err(|cause| SidecarError::Rejected { program: self.program.into(), cause })?;
+            .map_err(|cause| SidecarError::Rejected { program: self.program.clone(), cause })?;
 
         // From here on, this process cannot take the quota file back.
         self.limits.detach(quotas);
@@ -111,7 +117,7 @@ impl Handover<'_> {
 
     fn descriptors(&self, unreported: &File) -> io::Result<Vec<SharedSocket>> {
         let mut state = memory_file("state")?;
-        io::Write::write_all(&mut state, self.state)?;
+        io::Write::write_all(&mut state, &self.state)?;
 
         let state = SharedSocket { label: STATE.into(), fd: Arc::new(state.into()) };
         let unreported =
@@ -124,7 +130,7 @@ impl Handover<'_> {
 
         Offer {
             purpose,
-            program: self.program.into(),
+            program: self.program.clone(),
             has_journal: false,
             seed: 0,
             has_mesh: true,
@@ -157,23 +163,34 @@ impl NewProcess {
 }
 
 impl Requests {
-    /// Passes a waiting request to `upgrade`, with its `--keep-streams`, and reports the outcome.
-    pub(crate) fn serve_sidecar(
-        &self,
-        upgrade: impl FnOnce(Option<u32>) -> Result<u32, UpgradeError>,
-    ) {
-        let Ok(Event::Upgrade(client)) = self.events.try_recv() else { return };
-        let outcome = match client.settings.flags {
-            Some(_) => Err(SidecarError::Flags.into()),
-            None => upgrade(client.settings.keep_streams_seconds),
-        };
+    /// Takes the request that waits, if there is a valid one.
+    pub(crate) fn next_for_sidecar(&self) -> Option<UpgradeRequest> {
+        let Ok(Event::Upgrade(client)) = self.events.try_recv() else { return None };
+        let request = UpgradeRequest { client, requester: self.requester.clone() };
 
-        match &outcome {
+        if request.client.settings.flags.is_some() {
+            request.respond(&Err(SidecarError::Flags.into()));
+            return None;
+        }
+        Some(request)
+    }
+}
+
+impl UpgradeRequest {
+    /// The request's `--keep-streams`, in seconds.
+    pub(crate) fn keep_streams(&self) -> Option<u32> {
+        self.client.settings.keep_streams_seconds
+    }
+
+    /// Logs the outcome, and reports it to the requester.
+    pub(crate) fn respond(self, outcome: &Result<u32, UpgradeError>) {
+        match outcome {
             Ok(pid) => tracing::info!("upgrade: process {pid} serves, and this one drains"),
             Err(error) => tracing::error!("upgrade: {error}"),
         }
+
         self.requester.is_busy.store(false, Ordering::Release);
-        client.respond(&outcome);
+        self.client.respond(outcome);
     }
 }
 
