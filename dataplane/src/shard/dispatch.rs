@@ -21,8 +21,12 @@ const TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
 /// Initial interval of polling for a ClientHello. It doubles up to `MAX_INTERVAL`.
 const FIRST_INTERVAL: Nanos = Nanos(100_000);
 const MAX_INTERVAL: Nanos = Nanos(32 * Nanos::MILLISECOND.0);
-/// Maximum connections that wait for their ClientHello. A further connection evicts the oldest.
+/// Maximum connections that wait for their ClientHello on a node's shard, which also has other work. A
+/// further connection evicts the oldest.
 const MAX_AWAITED: usize = 1_024;
+/// The same in a sidecar or a mesh gateway with enough descriptors. In a burst, the calling sidecar
+/// opens connections much faster than it sends their ClientHellos.
+const MAX_AWAITED_IN_MESH: usize = 32_768;
 
 /// An accepted connection, with the addresses that override the socket's own.
 pub(super) type Arrival = (Socket, Listener, Option<Box<ForwardedAddresses>>);
@@ -40,12 +44,19 @@ pub(super) struct Dispatcher {
     /// The configured listeners by number.
     listeners: Vec<(Listener, Option<ListenerRole>)>,
     awaited: VecDeque<AwaitedHello>,
+    max_awaited: usize,
     /// Connections closed without a listener since the last [`Self::take_refused`].
     refused: u64,
 }
 
 impl Dispatcher {
     pub(super) fn configure(&mut self, listeners: Vec<(Listener, Option<ListenerRole>)>) {
+        let is_mesh =
+            listeners.iter().any(|(_, it)| matches!(it, Some(ListenerRole::Dispatcher(_))));
+
+        // Each relay takes two descriptors, so no more of them could be served.
+        let max_relays = if is_mesh { host_info::descriptors::limit() as usize / 2 } else { 0 };
+        self.max_awaited = max_relays.clamp(MAX_AWAITED, MAX_AWAITED_IN_MESH);
         self.listeners = listeners;
     }
 
@@ -66,7 +77,7 @@ impl Dispatcher {
             self.refused += 1;
             return None;
         }
-        if self.awaited.len() == MAX_AWAITED {
+        if self.awaited.len() >= self.max_awaited {
             self.awaited.pop_front();
             self.refused += 1;
         }
