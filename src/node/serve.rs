@@ -81,7 +81,7 @@ fn serve(
     let (data, keys) = setup.start(phases.data_plane, inherited, &mut control, &addresses, log)?;
     let clients = data.shards.settings.subscribe().get().maxclients;
 
-    let mesh = Arc::new(MeshInbox::open(phases.control.driver, prepared.mesh_gateway, log)?);
+    let mesh = Arc::new(MeshInbox::open(&phases.control, prepared.mesh_gateway, log)?);
     let marker = mark_running(&data, inherited)?;
     let mut node = StartingNode::start_control(
         &phases.control,

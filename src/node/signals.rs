@@ -185,6 +185,7 @@ pub(crate) fn spawn(
         .map_err(|error| format!("cannot catch signals: {error}"))?;
     let (trimmer, own) = (MemoryTrimmer::new(node.clone(), wakers.clone()), orders.clone());
     let timeout = reload.options.drain_timeout;
+    let mesh = reload.mesh.inbox.clone();
     let (settings, first_shard) = (reload.settings.clone(), node[0].clone());
     // After an upgrade the shards drain, and the keys belong to the new process.
     let delays_exit = move || {
@@ -200,6 +201,8 @@ pub(crate) fn spawn(
             control.upgrade.keep_streams(base::time::Nanos(0));
             control.order(order, waker);
         }
+        mesh.keep_streams(base::time::Nanos(0));
+        mesh.order(order);
     };
     thread("signals", move || {
         follow_signals(signals, &orders, &upgrades, timeout, order, delays_exit)

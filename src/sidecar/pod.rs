@@ -24,7 +24,7 @@ pub(super) fn complete_endpoints(
         };
         let groups = endpoints.entry(backend.name.clone()).or_default();
         let addresses = backend.endpoints.clone();
-        groups.push(EndpointGroup { addresses, tls: None, tunnel: None, is_reserve: false });
+        groups.push(EndpointGroup { addresses, ..EndpointGroup::default() });
         let Some(placement) = &service.placement else { continue };
         let all = groups.iter().flat_map(|group| &group.addresses).map(|it| it.ip()).collect();
         let chosen = affinities.select((&backend.name, placement), pod, all);
@@ -46,5 +46,9 @@ pub(super) fn tunnels(view: &View, tls: &mut MeshTls) -> Result<Tunnels, TlsErro
         peers.insert(*ip, TunnelPeer { tls, direct_ports });
     }
     let trust_domain = view.common.trust_domain.clone();
-    Ok(Tunnels { inbound_port: INBOUND_PORT, trust_domain, peers })
+
+    // Kubernetes serves the addresses of its Services also without a sidecar.
+    let services = view.services.values().filter(|_| view.pod.is_none());
+    let virtual_ips = services.filter_map(|service| service.virtual_ip).collect();
+    Ok(Tunnels { inbound_port: INBOUND_PORT, trust_domain, peers, virtual_ips })
 }

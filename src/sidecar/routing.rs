@@ -127,6 +127,7 @@ impl Routing {
         let mut certificates = TlsConfigs::default();
         let is_exported =
             snapshot.view.services.get(&self.spec.name).is_some_and(|it| it.is_exported);
+        mesh.trust = Some(tls.trust(is_exported));
         for (key, port) in &plan.ports {
             let table = &mut self.proxy.listeners;
             let Some(number) = table.number(ListenerKey::Planned(key.clone())) else { continue };

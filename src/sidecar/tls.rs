@@ -10,7 +10,7 @@ use driver::tls::{
     Identity, IdentityError, InnerProtocol, MeshTlsError, ServerConfigs, TrustBundle, UpstreamTls,
     mesh_server_config,
 };
-use proxy::{EndpointGroup, pod_server_name};
+use proxy::{EndpointGroup, TrustDomains, pod_server_name};
 
 /// Error building TLS settings from a mesh snapshot.
 #[derive(Debug, thiserror::Error)]
@@ -109,7 +109,8 @@ impl MeshTls {
         &mut self,
         backends: &[MeshBackend],
     ) -> HashMap<String, Vec<EndpointGroup>> {
-        let (local, mut old) = (self.bundles[0].domain.clone(), std::mem::take(&mut self.clients));
+        let local = self.bundles[0].domain.clone();
+        let old = std::mem::take(&mut self.clients);
         let mut group = |backend: &MeshBackend, domain: &str, addresses: &[_]| {
             let name = backend.service.server_name(backend.port, domain);
             let key = (name.clone(), backend.spiffe_ids(domain));
@@ -118,26 +119,27 @@ impl MeshTls {
                 let tls = bundle.client(&self.identity, name.clone(), key.1.clone());
                 tls.inspect_err(|error| tracing::warn!("{name}: {error}")).ok()
             };
-            let tls = old.remove(&key).or_else(create);
+            let tls = old.get(&key).or(self.clients.get(&key)).cloned().or_else(create);
             self.clients.extend(tls.clone().map(|tls| (key, tls)));
             // Without settings the group is empty: it must never be called in the clear.
             let addresses = if tls.is_some() { addresses.to_vec() } else { Vec::new() };
-            EndpointGroup { addresses, tls, tunnel: None, is_reserve: domain != local }
+            EndpointGroup { addresses, tls, is_remote: domain != local, ..EndpointGroup::default() }
         };
         let groups = |backend: &MeshBackend| {
             let instances = backend.instances.as_ref().map(|it| group(backend, &local, it));
-            let gateways = backend.failover.as_ref().map(|(domain, it)| group(backend, domain, it));
-            let far =
-                instances.as_ref().filter(|it| it.tls.is_some() && !backend.spill_over.is_empty());
-            let far = far.map(|near| EndpointGroup {
-                addresses: backend.spill_over.clone(),
-                tls: near.tls.clone(),
-                tunnel: None,
-                is_reserve: true,
+            let reserves = (1..).zip(&backend.reserves).map(|(tier, reserve)| EndpointGroup {
+                tier,
+                ..group(backend, &reserve.trust_domain, &reserve.addresses)
             });
-            let groups = instances.into_iter().chain(far).chain(gateways);
-            (backend.service.backend(backend.port), groups.collect())
+            (backend.service.backend(backend.port), instances.into_iter().chain(reserves).collect())
         };
         backends.iter().map(groups).collect()
+    }
+
+    /// The domains of the trust bundles. Only an exported Service accepts callers from other clusters.
+    pub(crate) fn trust(&self, is_exported: bool) -> Arc<TrustDomains> {
+        let local = self.bundles[0].domain.clone();
+        let remotes = self.bundles[1..].iter().map(|bundle| bundle.domain.clone()).collect();
+        Arc::new(TrustDomains { local, remotes, is_exported })
     }
 }

@@ -71,12 +71,7 @@ async fn poll(
 ) {
     // These addresses are never called.
     let address = (Ipv4Addr::from_bits(0x7f40_0000 + number), 1).into();
-    let instance = Instance {
-        address,
-        ports: [(80, AppProtocol::Http)].into(),
-        ready: true,
-        zone: String::new(),
-    };
+    let instance = Instance::ready(address, [(80, AppProtocol::Http)].into());
     let (mut view, mut backoff, mut is_registered) = (View::default(), Backoff::default(), false);
     let documents = |view: &View| view.services.get(&watched).map(|it| it.documents.clone());
     loop {

@@ -49,6 +49,10 @@ pub(super) const PIPELINE_RECORDS: u32 = 5;
 /// Older nodes would store an instance without its zone, so that the nodes' states differ.
 pub(super) const INSTANCE_ZONES: Feature = Feature { name: "the zone of a sidecar", level: 5 };
 
+/// The feature level from which an instance is stored with its busy ports. Using it does not raise the
+/// cluster's level, since a slow program must not rule out a rollback.
+pub(super) const BUSY_PORTS: u32 = 8;
+
 /// Older nodes would read the random bits of an epoch as its set and its number.
 pub(super) const UNIQUE_EPOCHS: Feature = Feature { name: "epochs with a random part", level: 6 };
 

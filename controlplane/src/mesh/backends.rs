@@ -1,11 +1,11 @@
-//! Backends of the mesh: the instances of each service port, and its failover cluster.
+//! Backends of the mesh: the instances of each service port, and the reserves for them.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use documents::light_member::MemberName;
 
-use super::{ServiceView, View};
+use super::{RemoteView, ServiceView, View};
 
 const MAX_ZONE_BYTES: usize = 253;
 
@@ -26,10 +26,18 @@ pub struct MeshBackend {
     pub identities: BTreeSet<MemberName>,
     /// The ready instances; `None` if no instance, ready or not, has this port.
     pub instances: Option<Vec<SocketAddr>>,
-    /// The ready instances of other zones, which get requests only while none of `instances` works.
-    pub spill_over: Vec<SocketAddr>,
-    /// Trust domain and mesh gateways of the failover cluster.
-    pub failover: Option<(String, Vec<SocketAddr>)>,
+    /// The endpoints for when none of `instances` works, beginning with the preferred ones: other
+    /// zones, each failover cluster, and then busy instances here and there.
+    pub reserves: Vec<Reserve>,
+}
+
+/// Endpoints that get requests only while no preferred one works.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Reserve {
+    /// The trust domain of the instances.
+    pub trust_domain: String,
+    /// Instances of this cluster, or the mesh gateways of another.
+    pub addresses: Vec<SocketAddr>,
 }
 
 impl MeshBackend {
@@ -55,10 +63,11 @@ impl ServiceView {
         Some([preferred, others].map(|list: Vec<_>| list.iter().map(|it| it.address).collect()))
     }
 
-    /// The ports that have a ready instance.
-    pub(crate) fn ready_ports(&self) -> BTreeSet<u16> {
+    /// The ports that have a ready or a busy instance.
+    pub(crate) fn usable_ports(&self) -> BTreeSet<u16> {
         let ready = self.instances.iter().filter(|instance| instance.ready);
-        ready.flat_map(|instance| instance.ports.keys().copied()).collect()
+        let busy = self.instances.iter().flat_map(|instance| &instance.busy_ports);
+        ready.flat_map(|instance| instance.ports.keys()).chain(busy).copied().collect()
     }
 }
 
@@ -72,44 +81,107 @@ impl View {
     /// Like [`Self::backends`], for a caller in `zone`.
     pub fn backends_for(&self, zone: &str) -> Vec<MeshBackend> {
         let mut backends = Vec::new();
+
         for (name, service) in &self.services {
-            let remotes = service.failover.iter().filter_map(|it| self.common.remotes.get(it));
-            let remotes = remotes.filter(|remote| !remote.gateways.is_empty());
-            let exports = remotes.filter_map(|remote| Some((remote, remote.exports.get(name)?)));
-            let local = service.instances.iter().flat_map(|instance| instance.ports.keys());
-            let ports: BTreeSet<_> = local.chain(exports.clone().flat_map(|(_, it)| it)).collect();
-            backends.extend(ports.into_iter().map(|port| {
-                let remote = exports.clone().find(|(_, ports)| ports.contains(port));
-                let (instances, spill_over) = match service.instances_of(*port, zone) {
-                    Some([preferred, others]) => (Some(preferred), others),
-                    None => (None, Vec::new()),
-                };
-                MeshBackend {
-                    service: name.clone(),
-                    port: *port,
-                    identities: service.identities.clone(),
-                    instances,
-                    spill_over,
-                    failover: remote.map(|(it, _)| (it.trust_domain.clone(), it.gateways.clone())),
-                }
-            }));
+            let mut ports = service.usable_ports();
+            ports.extend(service.instances.iter().flat_map(|instance| instance.ports.keys()));
+            for remote in self.failover_clusters(service) {
+                let exports = [&remote.exports, &remote.busy_exports];
+                ports.extend(exports.into_iter().filter_map(|it| it.get(name)).flatten());
+            }
+
+            backends.extend(ports.into_iter().map(|port| self.backend(name, port, zone)));
         }
         backends
+    }
+
+    fn failover_clusters(&self, service: &ServiceView) -> impl Iterator<Item = &RemoteView> {
+        let remotes = service.failover.iter().filter_map(|name| self.common.remotes.get(name));
+        remotes.filter(|remote| !remote.gateways.is_empty())
+    }
+
+    fn backend(&self, name: &MemberName, port: u16, zone: &str) -> MeshBackend {
+        let service = &self.services[name];
+        let (instances, other_zones) = match service.instances_of(port, zone) {
+            Some([preferred, others]) => (Some(preferred), others),
+            None => (None, Vec::new()),
+        };
+        let busy = service.instances.iter().filter(|instance| instance.busy_ports.contains(&port));
+
+        let local =
+            |addresses| Reserve { trust_domain: self.common.trust_domain.clone(), addresses };
+        let remote = |is_busy: bool| {
+            self.failover_clusters(service).filter_map(move |remote| {
+                let exports = if is_busy { &remote.busy_exports } else { &remote.exports };
+                exports.get(name)?.contains(&port).then(|| Reserve {
+                    trust_domain: remote.trust_domain.clone(),
+                    addresses: remote.gateways.clone(),
+                })
+            })
+        };
+
+        let mut reserves = vec![local(other_zones)];
+        reserves.extend(remote(false));
+        reserves.push(local(busy.map(|instance| instance.address).collect()));
+        reserves.extend(remote(true));
+        reserves.retain(|reserve| !reserve.addresses.is_empty());
+
+        let identities = service.identities.clone();
+        MeshBackend { service: name.clone(), port, identities, instances, reserves }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
-    use crate::mesh::{AppProtocol, Instance};
+    use crate::mesh::{AppProtocol, Common, Instance};
+
+    fn instance_at(port: u16) -> Instance {
+        Instance::ready(([10, 0, 0, 1], port).into(), [(80, AppProtocol::Http)].into())
+    }
+
+    #[test]
+    fn clusters_follow_their_order_and_precede_busy_instances() {
+        let name: MemberName = "default/api".parse().unwrap();
+        let exports = || [(name.clone(), [80].into())].into();
+        let cluster = |gateway| RemoteView {
+            gateways: vec![instance_at(gateway).address],
+            ..RemoteView::default()
+        };
+        let remotes = [
+            ("busy".into(), RemoteView { busy_exports: exports(), ..cluster(10) }),
+            ("east".into(), RemoteView { exports: exports(), ..cluster(11) }),
+            ("north".into(), RemoteView { exports: exports(), ..cluster(12) }),
+            ("without".into(), cluster(13)),
+        ];
+        let service = ServiceView {
+            instances: vec![
+                Instance { ready: false, ..instance_at(1) },
+                Instance { ready: false, busy_ports: [80].into(), ..instance_at(2) },
+            ],
+            failover: ["busy", "without", "north", "east"].map(String::from).into(),
+            ..ServiceView::default()
+        };
+        let view = View {
+            common: Arc::new(Common { remotes: remotes.into(), ..Common::default() }),
+            services: [(name.clone(), Arc::new(service))].into(),
+            ..View::default()
+        };
+
+        let backend = view.backends().remove(0);
+        let reserves = backend.reserves.iter().flat_map(|reserve| &reserve.addresses);
+        assert_eq!(backend.instances, Some(Vec::new()));
+        assert_eq!(reserves.map(SocketAddr::port).collect::<Vec<_>>(), [12, 11, 2, 10]);
+    }
 
     #[test]
     fn a_zone_is_preferred_only_while_it_has_enough_ready_instances() {
         let instance = |(port, zone, ready): (u16, &str, bool)| Instance {
-            address: ([10, 0, 0, 1], port).into(),
-            ports: [(80, AppProtocol::Http)].into(),
             ready,
             zone: zone.into(),
+            ..instance_at(port)
         };
         let all = [(1, "a", true), (2, "a", false), (3, "b", true), (4, "b", true), (5, "", true)];
         let chosen = |min_zone_instances, zone| {

@@ -29,7 +29,7 @@ mod view;
 pub use admin::SidecarStatus;
 pub use agent::{Agent, AgentEvent, AgentHandover};
 pub use auth_documents::{for_sidecars, stand_in_name};
-pub use backends::{MeshBackend, is_zone};
+pub use backends::{MeshBackend, Reserve, is_zone};
 pub use credentials::{Credentials, Signed, Snapshot, renewal_time};
 pub use dns::{chosen_server_mark, name_servers};
 pub use documents::settings_document;

@@ -158,7 +158,7 @@ impl Plan {
     pub fn of_gateway(view: &View) -> Self {
         let mut plan = Self::default();
         for (name, service) in view.services.iter().filter(|(_, service)| service.is_exported) {
-            for port in service.ready_ports() {
+            for port in service.usable_ports() {
                 let key = PortKey::Export(name.server_name(port, &view.common.trust_domain));
                 plan.add_tcp_port(key, Backend { name: name.backend(port), ..Backend::default() });
             }

@@ -54,12 +54,8 @@ mod tests {
         });
         let key = Key { kind: "Service".into(), namespace: "default".into(), name: "api".into() };
         let document = ViewDocument { created: 1, key, text: service.to_string().into() };
-        let instance = |protocol| Instance {
-            address: ([127, 0, 0, 1], 1).into(),
-            ports: [(80, protocol)].into(),
-            ready: true,
-            zone: String::new(),
-        };
+        let instance =
+            |protocol| Instance::ready(([127, 0, 0, 1], 1).into(), [(80, protocol)].into());
         let service = ServiceView {
             documents: Arc::new(vec![document]),
             instances: vec![instance(other), instance(own)],

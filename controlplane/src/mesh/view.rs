@@ -41,6 +41,17 @@ pub struct Instance {
     /// The `--zone` of the sidecar; empty if it has none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub zone: String,
+    /// The ports whose health check times out. They are down, but the program may only be busy, so
+    /// they get requests while nothing else works.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub busy_ports: BTreeSet<u16>,
+}
+
+impl Instance {
+    /// A ready instance without a zone.
+    pub fn ready(address: SocketAddr, ports: BTreeMap<u16, AppProtocol>) -> Self {
+        Self { address, ports, ready: true, zone: String::new(), busy_ports: BTreeSet::new() }
+    }
 }
 
 /// A configuration document, as sent to sidecars in a mesh view.
@@ -92,6 +103,9 @@ pub struct RemoteView {
     pub gateways: Vec<SocketAddr>,
     /// The ports of exported Services that have a ready instance.
     pub exports: BTreeMap<MemberName, BTreeSet<u16>>,
+    /// The other ports of exported Services that are among the [`Instance::busy_ports`] of an instance.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub busy_exports: BTreeMap<MemberName, BTreeSet<u16>>,
     /// The peer ports of the other cluster's nodes. They are reported only for a token with a right,
     /// which no earlier release holds, and sidecars do not get them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

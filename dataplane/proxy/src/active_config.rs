@@ -58,6 +58,8 @@ pub(super) struct Endpoint {
     pub(super) shared: Arc<EndpointState>,
     /// TLS settings, if the endpoint uses TLS.
     pub(super) tls: Option<UpstreamTls>,
+    /// Whether the endpoint is a mesh gateway of another cluster.
+    pub(super) is_remote: bool,
 }
 
 /// State of an endpoint that all shards share, and that survives configuration changes.
@@ -108,6 +110,8 @@ pub struct ActiveConfig {
     pub(super) profiles: super::profile::Profiles,
     /// Set in a sidecar that is shutting down.
     pub(super) departure: Option<Arc<super::Departure>>,
+    /// Set in a member of the mesh.
+    pub(super) trust: Option<Arc<super::TrustDomains>>,
     pub(super) descriptors: super::rls::DescriptorTree,
     pub(super) endpoints: Vec<Endpoint>,
     /// Version of the endpoint list, which can change without a configuration change.
@@ -122,6 +126,8 @@ pub struct ActiveConfig {
     /// index in `endpoints`.
     places: Box<[u32]>,
     pub(super) rule_plans: Vec<RulePlan>,
+    /// Empty unless there are policies.
+    pub(super) rules_by_name: super::revocation::RulesByName,
     /// Whether any rule has an AccessPolicy or an AuthPolicy, or is internal.
     pub(super) has_access_policies: bool,
     /// Whether any rule may refuse requests itself, because of its filters or for lack of a backend.
@@ -380,6 +386,7 @@ impl ActiveConfig {
             backend,
             key: 0,
             is_fastcgi: false,
+            is_program: false,
             is_timed: false,
             failed: Default::default(),
         }

@@ -150,7 +150,10 @@ impl ClientWriter<'_> {
         let hop_headers = &exchange.response.hop_headers;
         match exchange.downstream {
             Downstream::Http1(key) => {
-                let trailers = if exchange.request.head.accepts_trailers { trailers } else { &[] };
+                // A program sends its trailers also to clients without `TE`, and so does its sidecar.
+                let is_forwarded =
+                    exchange.request.head.accepts_trailers || exchange.peer.direction.is_some();
+                let trailers = if is_forwarded { trailers } else { &[] };
                 if let Some(client) = self.h1.clients.get(key) {
                     client.write_end(self.io, trailers, hop_headers);
                 }
@@ -232,11 +235,18 @@ impl HttpProxy {
             Downstream::Http1(key) => {
                 let Some(client) = self.h1.clients.get(key) else { return };
                 let version = exchange.request.head.version;
-                if !head.is_interim() {
-                    client.decide_reuse(exchange, self.draining);
-                } else if version == Version::Http10 {
+                if head.is_interim() && version == Version::Http10 {
                     return; // RFC 9110 section 15.2
                 }
+
+                // Many clients abort their upload when they see `Connection: close`.
+                let keeps_uploading = !exchange.request.is_complete
+                    && head.keep_alive
+                    && exchange.upload_may_outlast_response();
+                if !head.is_interim() && !keeps_uploading {
+                    client.decide_reuse(exchange, self.draining);
+                }
+
                 let rewrite = ResponseRewrite {
                     version,
                     keep_alive: client.response.keep_alive,
@@ -333,6 +343,10 @@ impl HttpProxy {
     #[inline]
     pub(super) fn resume_downstream(&mut self, id: ExchangeId) {
         let Some(exchange) = self.exchanges.peek(id) else { return };
+        if exchange.response.is_early && exchange.request.is_complete {
+            self.h2.resumed.push(id);
+        }
+
         match exchange.downstream {
             // The buffered start of the body comes first.
             Downstream::Http1(_)

@@ -137,12 +137,14 @@ impl HttpProxy {
     }
 
     /// Ends the requests of clients whose response has not begun, because their time to drain is over.
+    /// A sidecar keeps them, since an upload or a quiet gRPC stream has no response yet, either.
     pub fn abort_unanswered<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         self.now = cx.now;
 
         for id in self.exchanges.open_ids() {
             let is_unanswered = self.exchanges.peek(id).is_some_and(|exchange| {
                 exchange.response.status == 0
+                    && exchange.peer.direction.is_none()
                     && matches!(exchange.downstream, Downstream::Http1(_) | Downstream::Stream(..))
             });
             if is_unanswered {

@@ -32,6 +32,7 @@ mod dead_peers;
 mod decoded_path;
 mod departure;
 mod downstream;
+mod early_response;
 pub mod enqueue;
 mod error;
 mod error_response;
@@ -79,6 +80,7 @@ mod stream_requests;
 mod subrequest;
 mod tcp;
 mod timers;
+mod trust;
 mod tunnels;
 mod upstream;
 mod views;
@@ -112,7 +114,7 @@ pub use explain::{ExplainError, ExplainedRequest, Explanation};
 pub use files::static_file_share;
 pub use grpc::GRPC_CODES;
 pub use limit::LimitResult;
-pub use mesh::{Direction, DispatchTable, EndpointGroup, ListenerRole, MeshInputs};
+pub use mesh::{Direction, DispatchTable, EndpointGroup, FailingBackend, ListenerRole, MeshInputs};
 pub use observe::access_writer::{LogHandle, LogSender, LogSink, Writer, access_log};
 pub use observe::request_counts::{BOUNDS_MS, CLASSES, RequestMetrics};
 pub use observe::traces::TraceSetup;
@@ -121,6 +123,7 @@ pub use profile::sidecar_settings;
 pub use scripting;
 pub use spool::{BodyStorage, BodyStorageSettings};
 pub use tcp::{Setup as TcpSetup, TcpProxy};
+pub use trust::TrustDomains;
 pub use tunnels::{TunnelListener, TunnelPeer, Tunnels, pod_server_name};
 
 use admission::Admission;
@@ -202,6 +205,8 @@ pub struct HttpProxy {
     terms: &'static ConnectionTerms,
     /// Whether the active configuration (`served`) has changed since the last event loop iteration.
     is_config_new: bool,
+    enforced: revocation::Enforced,
+    inbound_sweep: departure::Sweep,
     stats: Arc<ProxyStats>,
     observers: Observers,
     random: Random,
@@ -259,6 +264,8 @@ impl HttpProxy {
             limits,
             terms: &ConnectionTerms::GATEWAY,
             is_config_new: true,
+            enforced: revocation::Enforced::default(),
+            inbound_sweep: departure::Sweep::default(),
             stats: setup.stats,
             observers: Observers::new(setup.causes, log, Traces::new(setup.traces)),
             random: Random::new(setup.seed),
@@ -329,7 +336,7 @@ impl HttpProxy {
             self.filters.config_changed();
             self.cache.config_changed();
             self.shard = cx.shard;
-            self.end_denied_streams(cx);
+            revocation::follow_config(self, cx);
         }
         self.close_removed_backends(cx);
         self.conclude_checks(cx);
@@ -444,7 +451,7 @@ impl HttpProxy {
         .map(Nanos)
         .chain(self.pending_requests.next_poll())
         .chain(self.filters.next_sweep)
-        .chain(self.served.get().departure.as_ref().map(|it| it.next_sweep()))
+        .chain(self.inbound_sweep.next)
         .chain(self.cache.next_poll())
         .chain(self.observers.log.due())
         .chain(self.observers.traces.spans.due())

@@ -9,6 +9,7 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use base::time::Nanos;
 use driver::tls::UpstreamTls;
 use http_codec::Fields;
 use routing::config::{BackendId, RuleId};
@@ -16,10 +17,13 @@ use routing::route::RouteMatch;
 
 use super::active_config::ActiveConfig;
 use super::backend::connect::RetryReason;
+use super::backend::endpoint_failure::Failure;
+use super::backend::target::Target;
 use super::departure::Departure;
 use super::error::ProxyError;
 use super::exchange::Exchange;
 use super::peer::Peer;
+use super::trust::TrustDomains;
 use super::tunnels::{TunnelListener, Tunnels, is_pod_server_name};
 
 /// Response header with which a sidecar reports that its application is unreachable, so that the
@@ -31,6 +35,9 @@ const LOST: &[u8] = b"corelane-sidecar; error=connection_terminated";
 /// Maximum attempts of a request when the applications behind the destination sidecars refuse the
 /// connection.
 const MAX_UNREACHED_ATTEMPTS: u8 = 3;
+/// How long a connection to another cluster takes new requests. Its mesh gateway sees only TLS, and
+/// so cannot ask callers to reconnect before an upgrade.
+const REMOTE_REUSE_TIME: Nanos = Nanos(10 * Nanos::SECOND.0);
 
 /// The traffic direction of a sidecar's listener.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,7 +83,7 @@ pub struct DispatchTable {
 }
 
 /// Endpoints of a backend that are reached with the same TLS settings.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct EndpointGroup {
     /// Inbound ports of sidecars, or mesh gateways of another cluster.
     pub addresses: Vec<SocketAddr>,
@@ -85,8 +92,19 @@ pub struct EndpointGroup {
     /// Mutual TLS with the endpoints' sidecars. If the group or its backend has TLS settings, that
     /// session runs inside this one.
     pub tunnel: Option<UpstreamTls>,
-    /// Whether the group gets requests only while no other endpoint works.
-    pub is_reserve: bool,
+    /// The group gets requests only while no endpoint of a lower tier works.
+    pub tier: usize,
+    /// Whether the addresses are mesh gateways of another cluster.
+    pub is_remote: bool,
+}
+
+/// A backend with an endpoint that fails its health check.
+#[derive(Clone, Copy, Debug)]
+pub struct FailingBackend<'a> {
+    /// The backend's name.
+    pub name: &'a str,
+    /// Whether the last check has timed out, so that the endpoint may only be busy.
+    pub has_timed_out: bool,
 }
 
 /// The mesh-specific parts of the proxy's configuration: the roles of listeners, and the endpoint
@@ -95,11 +113,13 @@ pub struct EndpointGroup {
 pub struct MeshInputs {
     /// The roles of listeners, by their port in the configuration.
     pub roles: HashMap<u16, ListenerRole>,
-    /// Endpoint groups by backend name. A group that is not a standby (`is_reserve`) replaces the
-    /// backend's other endpoints.
+    /// Endpoint groups by backend name. A group of tier 0 replaces the backend's other endpoints.
     pub endpoints: HashMap<String, Vec<EndpointGroup>>,
     /// Makes a sidecar drain its inbound connections, while it serves outbound ones as before.
     pub departure: Option<Arc<Departure>>,
+    /// The domains whose connections stay open. `None` outside the mesh, and in a mesh gateway, which
+    /// sees no certificates.
+    pub trust: Option<Arc<TrustDomains>>,
 }
 
 impl MeshInputs {
@@ -143,24 +163,34 @@ impl ActiveConfig {
         }
     }
 
-    /// The names of the backends with an endpoint that fails its health check; `None` until each
-    /// has been checked.
-    pub fn failing_backends(&self) -> Option<Vec<&str>> {
+    /// The backends with an endpoint that fails its health check; `None` until each has been checked.
+    pub fn failing_backends(&self) -> Option<Vec<FailingBackend<'_>>> {
         let backends = (0..self.config.backends()).map(BackendId);
         let mut failing = Vec::new();
 
         for id in backends.filter(|id| self.config.backend(*id).health_check().is_some()) {
             for place in self.members(id) {
-                let health = &self.endpoints[place as usize].shared.health;
-                if health.is_unchecked() {
+                let state = &self.endpoints[place as usize].shared;
+                if state.health.is_unchecked() {
                     return None;
                 }
-                if health.is_down() {
-                    failing.push(self.config.backend(id).name());
+
+                if state.health.is_down() {
+                    let has_timed_out = state.failed_check.get().is_some_and(Failure::is_timeout);
+                    failing.push(FailingBackend {
+                        name: self.config.backend(id).name(),
+                        has_timed_out,
+                    });
                 }
             }
         }
         Some(failing)
+    }
+
+    /// Until when a shared connection to `target` that is opened `now` takes new requests, if that
+    /// is limited.
+    pub(super) fn reuse_deadline(&self, target: &Target, now: Nanos) -> Option<Nanos> {
+        self.find(target)?.is_remote.then(|| now.after(REMOTE_REUSE_TIME))
     }
 
     /// Whether a sidecar forwards a request's path without normalizing it. `false` if a routing or

@@ -35,7 +35,7 @@ pub(super) struct Peer {
     /// The rate limit bucket that the connection's last request used, cached to save the lookup
     /// when all its requests use the same one.
     pub(super) bucket: Cell<Option<KnownBucket>>,
-    /// Whether the connection closes after its next response, because its sidecar is shutting down.
+    /// Whether the connection closes after its next response, because its sidecar drains it.
     pub(super) is_draining: Cell<bool>,
     tls: OnceCell<Rc<Handshake>>,
 }

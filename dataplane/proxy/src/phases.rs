@@ -180,13 +180,17 @@ impl HttpProxy {
                 if matches!(outcome, Err(Stop::Fail(ProxyError::Misdirected))) {
                     self.close_after_response(incoming);
                 }
+                // A file or a cached response may take long, too.
+                if matches!(outcome, Err(Stop::Respond(_) | Stop::Cached))
+                    && let Some(exchange) = self.exchanges.get(incoming.id)
+                {
+                    exchange.admitted.keep(self.served.get(), &routed);
+                }
                 outcome?
             }
         };
-        if incoming.peer.direction == Some(crate::Direction::Inbound)
-            && let Some(exchange) = self.exchanges.get(incoming.id)
-        {
-            exchange.routing.admitted.keep(&routed.query, &mut self.io.buffers);
+        if let Some(exchange) = self.exchanges.get(incoming.id) {
+            exchange.admitted.keep(self.served.get(), &routed);
         }
         Ok(Destination { target, is_path_normalized: routed.is_path_normalized })
     }

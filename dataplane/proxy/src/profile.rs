@@ -14,6 +14,7 @@ use http_codec::HeadLimits;
 use http_codec::terms::{ConnectionTerms, StreamLimits};
 use routing::config::{ProxySettings, SidecarSettings};
 
+use crate::backend::target::Target;
 use crate::exchange::FOREVER;
 use crate::input::SPLICE_FROM_BYTES;
 use crate::peer::Peer;
@@ -92,6 +93,15 @@ pub fn sidecar_settings(configured: &ProxySettings) -> ProxySettings {
         server_timing: false,
         http3: false,
         sidecars,
+    }
+}
+
+/// The time for connecting to `target`. Callers wait for a sidecar's busy program, as they would
+/// without the sidecar.
+pub(crate) fn connect_timeout(settings: &ProxySettings, target: &Target) -> Nanos {
+    match target.is_program {
+        true => settings.sidecars.connect_timeout.unwrap_or(FOREVER),
+        false => settings.connect_timeout,
     }
 }
 

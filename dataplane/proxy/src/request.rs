@@ -145,6 +145,14 @@ impl HttpProxy {
             self.stop_request(id, &bytes[..head.len], Stop::Wait(wait));
             return self.exchanges.set_timer(id, self.now.mono.after(SHARE_TIMEOUT));
         }
+        if peer.direction.is_some()
+            && let waited = self.now.mono.since(exchange.deadlines.started)
+            && let Some(pause) = self.backends.handshakes.pause(served, &target, waited)
+            && !self.backends.pool.has(target.slot)
+        {
+            let wait = Wait::Delay(self.now.mono.after(pause));
+            return self.stop_request(id, &bytes[..head.len], Stop::Wait(wait));
+        }
         if !self.backends.private.is_empty() {
             self.prefer_authenticated_endpoint(id, &mut target);
         }
@@ -324,8 +332,13 @@ impl HttpProxy {
         if exchange.attempt.upstream.is_none() {
             return self.response_sent(id);
         }
+
+        let is_answered = exchange.response.is_early;
         self.write_request_end(id, trailers);
         self.arm_exchange(id);
+        if is_answered {
+            self.resume_downstream(id);
+        }
     }
 }
 

@@ -8,11 +8,11 @@ use super::backend::connect::RetryReason;
 use super::backend::endpoint_failure::Failure;
 use super::cache::ParsedHeaders;
 use super::error::ProxyError;
-use super::exchange::ExchangeId;
+use super::exchange::{Downstream, ExchangeId};
 use super::grpc::GrpcStatus;
 use super::input::BodyData;
 use super::state::Scratch;
-use crate::Context;
+use crate::{Context, Direction, early_response};
 
 const LOG_TARGET: &str = "dataplane::proxy::upstream";
 
@@ -204,8 +204,16 @@ impl HttpProxy {
         is_last: bool,
     ) {
         let Some(exchange) = self.exchanges.peek(id) else { return };
+        let occupies_connection = exchange.peer.direction == Some(Direction::Inbound)
+            && early_response::is_uploading(self, id)
+            && matches!(exchange.downstream, Downstream::Http1(_))
+            && exchange.is_repeated_by_caller();
+
         let Scratch { fields, text, .. } = &mut self.scratch;
         text.extend_from_slice(&exchange.response.extra_headers);
+        if occupies_connection {
+            text.extend_from_slice(early_response::NO_REUSE);
+        }
         if let Some(filters) = &exchange.routing.filters {
             filters.state.response.omit(fields, bytes);
             text.extend_from_slice(filters.state.response.added());

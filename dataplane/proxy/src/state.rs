@@ -11,6 +11,7 @@ use http_codec::h2::HeadText;
 use http_codec::{Fields, HeadLimits};
 use store::tap::Taps;
 
+use super::backend::handshakes::Handshakes;
 use super::backend::health_checks::HealthChecks;
 use super::backend::private_pool::PrivatePool;
 use super::backend::scarcity::Scarcity;
@@ -115,6 +116,8 @@ pub(super) struct Backends {
     /// idle connections.
     pub(super) removed: Vec<u32>,
     pub(super) checks: HealthChecks,
+    /// Those of HTTP/1 connections. HTTP/2 needs few.
+    pub(super) handshakes: Handshakes,
     pub(super) shares: PendingShares,
     pub(super) scarcity: Scarcity,
 }
@@ -124,7 +127,9 @@ impl Backends {
         let (pool, turns, removed, shares) = Default::default();
         let private = PrivatePool::default();
         let checks = HealthChecks::new(now);
-        Self { pool, private, turns, removed, checks, shares, scarcity: Scarcity::default() }
+        let handshakes = Handshakes::default();
+        let scarcity = Scarcity::default();
+        Self { pool, private, turns, removed, checks, handshakes, shares, scarcity }
     }
 
     /// Whether removed endpoints or the results of health checks wait for a turn.

@@ -12,7 +12,7 @@ use crate::input::{BodyData, Located};
 use crate::peer::Peer;
 use crate::phases::Resume;
 use crate::spool::SMALL_PIECE_BYTES;
-use crate::{Context, HttpProxy};
+use crate::{Context, HttpProxy, early_response};
 
 /// Number of open exchanges of a shard above which spooled responses are read one buffer at a time.
 const MAX_READ_AHEAD_SPOOLS: usize = 32;
@@ -156,6 +156,9 @@ impl HttpProxy {
         while let Some(id) = self.h2.resumed.pop() {
             let Some(exchange) = self.exchanges.get(id) else { continue };
             if exchange.is_waiting() || exchange.request.is_complete {
+                if !early_response::is_uploading(self, id) {
+                    early_response::end_upload(self, cx, id);
+                }
                 continue;
             }
             if exchange.attempt.upstream.is_none() {

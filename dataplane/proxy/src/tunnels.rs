@@ -6,7 +6,7 @@
 
 #![forbid(unsafe_code)]
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
@@ -42,6 +42,9 @@ pub struct Tunnels {
     pub trust_domain: String,
     /// The pods by IP address.
     pub peers: HashMap<IpAddr, TunnelPeer>,
+    /// The addresses of Services that exist only in sidecars. A connection to a port that the Service
+    /// lacks is reset, since it could reach nothing.
+    pub virtual_ips: HashSet<IpAddr>,
 }
 
 /// Compares by pointer address, since TLS settings cannot be compared.

@@ -7,13 +7,15 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use controlplane::mesh::{MeshBackend, Plan, PortKey, Snapshot};
-use dataplane::shard::{RunState, UpgradePhase};
+use dataplane::shard::{RunState, ShardHandle, UpgradePhase};
+use driver::Waker;
 use proxy::{ActiveInputs, DispatchTable, EndpointGroup, ListenerRole, MeshInputs};
 use routing::config::{BackendId, CompiledConfig, RuleId};
+use shards::time::Nanos;
 
 use crate::node::config::reload::Reload;
 use crate::node::observe::logging::Log;
-use crate::node::options::DriverFlag;
+use crate::node::startup::phase_options::ControlOptions;
 use crate::node::startup::sockets::address_of;
 use crate::sidecar::proxy::{ListenerKey, ListenerTable, MeshProxy, ProxyOptions};
 use crate::sidecar::tls::MeshTls;
@@ -21,17 +23,20 @@ use crate::sidecar::tls::MeshTls;
 /// The log target of this module, which log filters and JSON logs depend on.
 const LOG_TARGET: &str = "corelane::node::mesh";
 
-/// Drain timeout of the mesh gateway. It is short, because the gateway cannot see whether a
-/// connection is idle.
-const GATEWAY_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// Passes the newest snapshot of the service mesh from the control plane to the control thread.
 #[derive(Default)]
 pub(crate) struct MeshInbox {
     snapshot: Mutex<Option<Arc<Snapshot>>>,
-    /// The mesh gateway's address and proxy. It runs on its own thread, since its routes differ
-    /// from the node's.
-    gateway: Option<(SocketAddr, Mutex<MeshProxy>)>,
+    gateway: Option<MeshGateway>,
+}
+
+/// The proxy of `--mesh-gateway`. It runs on its own thread, since its routes differ from the node's.
+struct MeshGateway {
+    address: SocketAddr,
+    /// Locked for the whole drain, so orders use `handle` and `waker`.
+    proxy: Mutex<MeshProxy>,
+    handle: Arc<ShardHandle>,
+    waker: Waker,
 }
 
 impl std::fmt::Debug for MeshInbox {
@@ -43,7 +48,7 @@ impl std::fmt::Debug for MeshInbox {
 impl MeshInbox {
     /// Starts the mesh gateway on the socket of `--mesh-gateway`, if the flag is given.
     pub(crate) fn open(
-        driver: DriverFlag,
+        options: &ControlOptions,
         socket: Option<TcpListener>,
         log: &Log,
     ) -> Result<Self, String> {
@@ -51,8 +56,8 @@ impl MeshInbox {
         let address = address_of(&socket)?;
         let options = ProxyOptions {
             thread_name: "mesh-gateway",
-            driver,
-            drain_timeout: GATEWAY_DRAIN_TIMEOUT,
+            driver: options.driver,
+            drain_timeout: Duration::from_secs(options.drain_seconds.into()),
             access_log: None,
             traces: None,
             data_dir: None,
@@ -60,11 +65,18 @@ impl MeshInbox {
         let mut proxy = MeshProxy::start(options, log)?;
         proxy.listeners.listen(ListenerKey::Dispatcher(0), socket);
         tracing::info!(target: LOG_TARGET, "mesh gateway listening on {address}");
-        Ok(Self { snapshot: Mutex::default(), gateway: Some((address, Mutex::new(proxy))) })
+
+        let gateway = MeshGateway {
+            address,
+            handle: proxy.handle.clone(),
+            waker: proxy.waker.clone(),
+            proxy: Mutex::new(proxy),
+        };
+        Ok(Self { snapshot: Mutex::default(), gateway: Some(gateway) })
     }
 
     pub(crate) fn gateway_address(&self) -> Option<SocketAddr> {
-        self.gateway.as_ref().map(|(address, _)| *address)
+        self.gateway.as_ref().map(|gateway| gateway.address)
     }
 
     pub(crate) fn put(&self, snapshot: Arc<Snapshot>) {
@@ -77,18 +89,27 @@ impl MeshInbox {
 
     /// Tells the mesh gateway the current phase of the node's hot restart.
     pub(crate) fn set_upgrade_phase(&self, phase: UpgradePhase) {
-        let Some((_, proxy)) = &self.gateway else { return };
-        let proxy = proxy.lock().unwrap_or_else(PoisonError::into_inner);
-        proxy.handle.upgrade.set_phase(phase);
-        proxy.order(RunState::Run); // wakes the shard
+        let Some(gateway) = &self.gateway else { return };
+        gateway.handle.upgrade.set_phase(phase);
+        gateway.waker.wake();
     }
 
-    /// Drains the mesh gateway.
+    /// Sets how long the mesh gateway's connections may stay after an upgrade.
+    pub(crate) fn keep_streams(&self, timeout: Nanos) {
+        self.gateway.iter().for_each(|gateway| gateway.handle.upgrade.keep_streams(timeout));
+    }
+
+    /// Makes the mesh gateway drain or stop, at the same time as the node's shards.
+    pub(crate) fn order(&self, state: RunState) {
+        self.gateway.iter().for_each(|gateway| gateway.handle.order(state, &gateway.waker));
+    }
+
+    /// Waits until the mesh gateway has drained.
     pub(crate) fn close(&self) {
-        let Some((_, proxy)) = &self.gateway else { return };
-        let mut proxy = proxy.lock().unwrap_or_else(PoisonError::into_inner);
-        proxy.order(RunState::Drain);
-        if let Err(reason) = proxy.join() {
+        let Some(gateway) = &self.gateway else { return };
+        self.order(RunState::Drain);
+
+        if let Err(reason) = gateway.proxy.lock().unwrap_or_else(PoisonError::into_inner).join() {
             tracing::error!(target: LOG_TARGET, "mesh gateway: {reason}");
         }
     }
@@ -96,8 +117,8 @@ impl MeshInbox {
     /// Makes the mesh gateway route connections by SNI to the ready instances of the services that
     /// it exposes, without terminating TLS.
     fn serve_gateway(&self, snapshot: &Snapshot) -> Result<(), String> {
-        let Some((_, proxy)) = &self.gateway else { return Ok(()) };
-        let mut proxy = proxy.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(gateway) = &self.gateway else { return Ok(()) };
+        let mut proxy = gateway.proxy.lock().unwrap_or_else(PoisonError::into_inner);
         let (mut plan, mut table) = (Plan::of_gateway(&snapshot.view), DispatchTable::default());
         for (key, _) in &plan.ports {
             if let PortKey::Export(name) = key
@@ -107,19 +128,18 @@ impl MeshInbox {
             }
         }
         let local = |backend: MeshBackend| {
-            let group = EndpointGroup {
-                addresses: backend.instances?,
-                tls: None,
-                tunnel: None,
-                is_reserve: false,
-            };
-            Some((backend.service.backend(backend.port), vec![group]))
+            let reserves = backend.reserves.into_iter();
+            let reserves =
+                reserves.filter(|it| it.trust_domain == snapshot.view.common.trust_domain);
+            let tiers = backend.instances.into_iter().chain(reserves.map(|it| it.addresses));
+            let group = |(tier, addresses)| EndpointGroup { addresses, tier, ..Default::default() };
+            (backend.service.backend(backend.port), tiers.enumerate().map(group).collect())
         };
         let mesh = MeshInputs {
             roles: [(ListenerTable::dispatcher_port(0), ListenerRole::Dispatcher(Arc::new(table)))]
                 .into(),
-            endpoints: snapshot.view.backends().into_iter().filter_map(local).collect(),
-            departure: None,
+            endpoints: snapshot.view.backends().into_iter().map(local).collect(),
+            ..MeshInputs::default()
         };
         let settings = proxy::sidecar_settings(&plan.settings);
         let inputs = ActiveInputs { mesh, settings, ..ActiveInputs::default() };
@@ -130,7 +150,7 @@ impl MeshInbox {
 
 /// The mesh instances that the node's routes can reach.
 pub(crate) struct NodeMesh {
-    inbox: Arc<MeshInbox>,
+    pub(crate) inbox: Arc<MeshInbox>,
     /// The node's `--zone`.
     zone: String,
     tls: Option<MeshTls>,
@@ -165,6 +185,7 @@ impl NodeMesh {
         let backends = self.routed_backends(config);
         if let Some(tls) = &mut self.tls {
             inputs.endpoints = tls.endpoints(&backends);
+            inputs.trust = Some(tls.trust(false));
         }
         // The configuration may still be refused, so the next snapshot is served in any case.
         self.backends.take_if(|served| *served != backends);
@@ -211,8 +232,13 @@ impl Reload {
         let (backends, last) = (self.mesh.routed_backends(&config), self.mesh.backends.take());
         let (tls, is_new) =
             MeshTls::follow(&mut self.mesh.tls, snapshot).map_err(|it| it.to_string())?;
-        if last.as_ref() != Some(&backends) || is_new && !backends.is_empty() {
+        let trust = Some(tls.trust(false));
+        if last.as_ref() != Some(&backends)
+            || is_new && !backends.is_empty()
+            || trust != self.inputs.mesh.trust
+        {
             let mut inputs = self.inputs.clone();
+            inputs.mesh.trust = trust;
             inputs.mesh.endpoints = tls.endpoints(&backends);
             self.serve_with(config, inputs)?;
         }

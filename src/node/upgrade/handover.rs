@@ -120,6 +120,7 @@ impl RunningNode {
         let seconds = client.settings.keep_streams_seconds.or(self.flags.keep_streams());
         let stream_timeout = Nanos(u64::from(seconds.unwrap_or(0)) * Nanos::SECOND.0);
         self.shards.handles.iter().for_each(|shard| shard.upgrade.keep_streams(stream_timeout));
+        self.mesh.keep_streams(stream_timeout);
 
         self.check_preconditions()?;
         tracing::info!("upgrade: checking {}", self.program.display());
@@ -210,6 +211,7 @@ impl RunningNode {
         for (shard, waker) in self.shards.handles.iter().zip(&self.shards.wakers) {
             shard.order(RunState::Drain, waker);
         }
+        self.mesh.order(RunState::Drain);
         match (outcome?, loss) {
             ((pid, _), Some(cause)) => Err(UpgradeError::KeysLost { pid, cause }),
             ((pid, Some(cause)), None) => {

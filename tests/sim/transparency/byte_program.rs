@@ -5,7 +5,7 @@ use dataplane::http::{self as h1, Body, BodyEvent, Framing, HeadLimits, Sender};
 use driver::sim::Read;
 
 use super::network::{Network, Side, Socket, flush};
-use super::{End, Program, Protocol, Stream};
+use super::{End, Program, Protocol, Stream, trailers};
 
 pub(super) struct ByteProgram {
     side: Side,
@@ -108,7 +108,10 @@ impl Connection {
             match event {
                 BodyEvent::More => return,
                 BodyEvent::Data(range) => stream.received.extend_from_slice(&input[range]),
-                BodyEvent::End { .. } => stream.end = Some(End::Finished),
+                BodyEvent::End { trailers } => {
+                    stream.received.extend_from_slice(&input[trailers]);
+                    stream.end = Some(End::Finished);
+                }
             }
         }
     }
@@ -130,7 +133,9 @@ impl Program for ByteProgram {
     fn finish(&mut self, stream: usize) {
         let connection = &mut self.connections[stream];
         match self.protocol {
-            Protocol::Http1 => connection.unsent.extend_from_slice(b"0\r\n\r\n"),
+            Protocol::Http1 => {
+                connection.unsent.extend([b"0\r\n", trailers(stream), b"\r\n"].concat())
+            }
             _ => connection.must_half_close = true,
         }
     }

@@ -8,7 +8,7 @@ use dataplane::http::write::Scheme;
 use shards::time::Nanos;
 
 use super::network::{Network, Side, Socket, flush};
-use super::{End, Program, Stream};
+use super::{End, Program, Stream, trailers};
 
 /// The context of a stream is its index in the script.
 type Codec = h2::Connection<usize>;
@@ -92,7 +92,10 @@ impl Http2Program {
                         self.end(context, End::Finished);
                     }
                 }
-                Event::Trailers { context } => self.end(context, End::Finished),
+                Event::Trailers { context } => {
+                    self.streams[context].received.extend_from_slice(&head.text);
+                    self.end(context, End::Finished);
+                }
                 Event::Reset { context, .. } => self.end(context, End::Aborted),
                 Event::Response { .. } | Event::Ready | Event::GoAway => {}
             }
@@ -122,7 +125,7 @@ impl Program for Http2Program {
 
     fn finish(&mut self, stream: usize) {
         let (codec, out, id) = self.writer(stream);
-        codec.send_data(out, id, &[], true);
+        codec.send_end(out, id, trailers(stream));
     }
 
     fn reset(&mut self, _: &mut dyn Network, stream: usize) {

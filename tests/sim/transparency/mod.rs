@@ -1,7 +1,7 @@
 //! Two programs must see through two sidecars what they see over a direct connection.
 //!
 //! A script runs twice, once on each [`Network`]. After each of its rounds, every side that reads must
-//! have received the same bytes and the same end in both runs.
+//! have received the same bytes, trailers and end in both runs.
 
 mod byte_program;
 mod http2_program;
@@ -47,9 +47,15 @@ enum End {
 #[derive(Debug, Default)]
 struct Stream {
     is_paused: bool,
+    /// The body, followed by the trailers.
     received: Vec<u8>,
     /// The first end that the program has seen.
     end: Option<End>,
+}
+
+/// The trailer lines with which both sides of a stream end their message.
+fn trailers(stream: usize) -> &'static [u8] {
+    if stream.is_multiple_of(2) { b"x-sum: 42\r\n" } else { b"" }
 }
 
 /// The client or the server.
@@ -98,6 +104,7 @@ impl Pair {
             match *step {
                 Step::Open => self.programs[0].open(&mut *self.network),
                 Step::Act { stream, side, action } => self.act(stream, side, action),
+                Step::Busy(is_busy) => self.network.set_busy(is_busy),
                 // Timers fire late, but each timeout below a tenth of the time still expires.
                 Step::Idle { seconds } => (0..20).for_each(|_| {
                     self.settle();
@@ -187,6 +194,20 @@ fn transparency_seeds() {
 fn thousands_of_streams_pass_stalled_ones() {
     let script = script::crowd(2_000);
     compare(Protocol::Http2, &script, &ProxySettings::default(), 1).unwrap();
+}
+
+#[test]
+fn an_upload_outlasts_its_response() {
+    for protocol in PROTOCOLS {
+        compare(protocol, &script::early_response(), &ProxySettings::default(), 1).unwrap();
+    }
+}
+
+#[test]
+fn callers_wait_for_a_busy_program() {
+    for protocol in PROTOCOLS {
+        compare(protocol, &script::busy_server(), &ProxySettings::default(), 1).unwrap();
+    }
 }
 
 /// This also shows that the comparison can fail.

@@ -28,6 +28,8 @@ pub(super) struct Socket {
 pub(super) trait Network {
     fn connect(&mut self) -> Socket;
     fn accept(&mut self) -> Option<Socket>;
+    /// Makes connections to the server wait, or lets them in again.
+    fn set_busy(&mut self, is_busy: bool);
     /// Returns how many bytes fitted.
     fn write(&mut self, socket: Socket, bytes: &[u8]) -> usize;
     fn read(&mut self, socket: Socket, into: &mut Vec<u8>) -> Read;
@@ -49,6 +51,7 @@ pub(super) fn flush(network: &mut dyn Network, socket: Socket, unsent: &mut Vec<
 pub(super) struct Direct {
     connections: Vec<Connection>,
     backlog: VecDeque<usize>,
+    is_busy: bool,
 }
 
 /// The arrays are indexed by the sending side.
@@ -68,7 +71,14 @@ impl Network for Direct {
     }
 
     fn accept(&mut self) -> Option<Socket> {
+        if self.is_busy {
+            return None;
+        }
         self.backlog.pop_front().map(|link| Socket { side: Side::Server, link })
+    }
+
+    fn set_busy(&mut self, is_busy: bool) {
+        self.is_busy = is_busy;
     }
 
     fn write(&mut self, socket: Socket, bytes: &[u8]) -> usize {

@@ -13,8 +13,16 @@ pub(super) type Round = Vec<Step>;
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Step {
     Open,
-    Act { stream: usize, side: Side, action: Action },
-    Idle { seconds: u64 },
+    Act {
+        stream: usize,
+        side: Side,
+        action: Action,
+    },
+    Idle {
+        seconds: u64,
+    },
+    /// Whether the server is too busy to accept, and its backlog is full.
+    Busy(bool),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -26,7 +34,7 @@ pub(super) enum Action {
     /// Stops reading.
     Pause,
     Resume,
-    /// Half-closes, or ends the message.
+    /// Half-closes, or ends the message. Every second stream has trailers.
     Finish,
     Reset,
 }
@@ -83,17 +91,6 @@ pub(super) fn drawn(protocol: Protocol, seed: u64) -> Vec<Round> {
                 script.push(resume_both(stream));
                 progress.is_reset = true;
             }
-            // A complete response ends its request, as the manual says.
-            Action::Finish
-                if side == Side::Server
-                    && matches!(protocol, Protocol::Http1 | Protocol::Http2) =>
-            {
-                if !progress.has_finished[Side::Client as usize] {
-                    continue;
-                }
-                script.push(vec![act(stream, side, Action::Resume)]);
-                progress.has_finished[side as usize] = true;
-            }
             Action::Finish => progress.has_finished[side as usize] = true,
             _ => {}
         }
@@ -112,6 +109,27 @@ pub(super) fn slow_reader() -> Vec<Round> {
         vec![act(0, Side::Server, Action::Send { len: STALLING_BYTES, seed: 0 })],
         vec![Step::Idle { seconds: HOUR }],
         resume_both(0),
+    ]
+}
+
+/// The server responds at once, and reads the upload an hour later.
+pub(super) fn early_response() -> Vec<Round> {
+    vec![
+        vec![Step::Open],
+        vec![act(0, Side::Server, Action::Pause), act(0, Side::Server, Action::Finish)],
+        vec![act(0, Side::Client, Action::Send { len: STALLING_BYTES, seed: 0 })],
+        vec![act(0, Side::Client, Action::Finish), Step::Idle { seconds: HOUR }],
+        resume_both(0),
+    ]
+}
+
+/// The server accepts nothing for a minute.
+pub(super) fn busy_server() -> Vec<Round> {
+    vec![
+        vec![Step::Busy(true), Step::Open],
+        vec![act(0, Side::Client, Action::Send { len: 100, seed: 0 }), Step::Idle { seconds: 60 }],
+        vec![Step::Busy(false)],
+        Side::BOTH.map(|side| act(0, side, Action::Finish)).into(),
     ]
 }
 

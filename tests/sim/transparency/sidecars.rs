@@ -36,6 +36,7 @@ pub(super) struct Sidecars {
     /// The two links of each connection between the sidecars.
     bridges: Vec<[usize; 2]>,
     backlog: VecDeque<usize>,
+    is_busy: bool,
 }
 
 /// Creates a sidecar with one listener, whose only endpoint has the settings `tls`.
@@ -71,11 +72,11 @@ fn sidecar(
     };
 
     let addresses = vec![SocketAddr::from(([127, 0, 1, 1], 9000))];
-    let group = EndpointGroup { addresses, tls, tunnel: None, is_reserve: false };
+    let group = EndpointGroup { addresses, tls, ..EndpointGroup::default() };
     let mesh = MeshInputs {
         roles: [(1, ListenerRole::Sidecar(direction))].into(),
         endpoints: [(BACKEND.into(), vec![group])].into(),
-        departure: None,
+        ..MeshInputs::default()
     };
     let settings = proxy::sidecar_settings(settings);
     let inputs = ActiveInputs { mesh, settings, ..ActiveInputs::default() };
@@ -117,7 +118,13 @@ impl Sidecars {
         let mut callee = sidecar(protocol, Direction::Inbound, None, settings, seed);
         callee.secure(&publication(TlsConfigs { resp: None, listeners: vec![Some(server)] }));
 
-        Self { nodes: [caller, callee], listeners, bridges: Vec::new(), backlog: VecDeque::new() }
+        Self {
+            nodes: [caller, callee],
+            listeners,
+            bridges: Vec::new(),
+            backlog: VecDeque::new(),
+            is_busy: false,
+        }
     }
 
     fn net(&self, side: Side) -> RefMut<'_, Net> {
@@ -174,6 +181,10 @@ impl Network for Sidecars {
         self.backlog.pop_front().map(|link| Socket { side: Side::Server, link })
     }
 
+    fn set_busy(&mut self, is_busy: bool) {
+        self.is_busy = is_busy;
+    }
+
     fn write(&mut self, socket: Socket, bytes: &[u8]) -> usize {
         self.net(socket.side).write(socket.link, bytes)
     }
@@ -196,7 +207,9 @@ impl Network for Sidecars {
             let accepted = self.net(Side::Server).connect_to(self.listeners[1]).unwrap();
             self.bridges.push([dialled, accepted]);
         }
-        while let Some(link) = self.answer(Side::Server) {
+        while !self.is_busy
+            && let Some(link) = self.answer(Side::Server)
+        {
             self.backlog.push_back(link);
         }
 

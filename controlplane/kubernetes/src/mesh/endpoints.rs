@@ -95,12 +95,7 @@ impl<'s> EndpointIndex<'s> {
         if has_hints || placement.is_node_local {
             placement.sites = sites.into_iter().map(|(ip, site)| (ip, site.clone())).collect();
         }
-        let instance = |(ip, ports)| Instance {
-            address: (ip, INBOUND_PORT).into(),
-            ports,
-            ready: true,
-            zone: String::new(),
-        };
+        let instance = |(ip, ports)| Instance::ready((ip, INBOUND_PORT).into(), ports);
         ServiceView {
             documents: Arc::new(documents),
             instances: meshed.into_iter().map(instance).collect(),

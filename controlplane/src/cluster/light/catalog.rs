@@ -134,19 +134,28 @@ impl Catalog {
     /// This cluster's trust domain, CAs, gateways and exported Services, as sent to other clusters.
     pub(super) fn exports(&self) -> RemoteView {
         let exported = self.services.iter().filter(|(_, part)| part.content.is_exported);
-        // Without expired instances, since other clusters may have a better choice.
-        let exports = exported.filter_map(|(name, _)| {
-            let ready = self.mesh.services.get(name)?.instances.values().filter(|it| it.ready);
+        let mut exports = BTreeMap::new();
+        let mut busy_exports = BTreeMap::new();
+        for (name, _) in exported {
+            // Without expired instances, since other clusters may have a better choice.
+            let Some(service) = self.mesh.services.get(name) else { continue };
+            let ready = service.instances.values().filter(|it| it.ready);
             let ports: BTreeSet<_> = ready.flat_map(|it| it.ports.keys().copied()).collect();
-            Some((name.clone(), ports))
-        });
+            let busy = service.instances.values().flat_map(|it| it.busy_ports.iter().copied());
+            let busy: BTreeSet<_> = busy.filter(|port| !ports.contains(port)).collect();
+
+            exports.extend((!ports.is_empty()).then(|| (name.clone(), ports)));
+            busy_exports.extend((!busy.is_empty()).then(|| (name.clone(), busy)));
+        }
+
         let gateways = self.mesh.services.get(&MemberName::gateway());
         let gateways = gateways.into_iter().flat_map(|it| it.distinct_instances());
         RemoteView {
             trust_domain: self.mesh.trust_domain.clone(),
             authorities: crate::cluster::certificates_of(&self.common().authorities).to_owned(),
             gateways: gateways.map(|gateway| gateway.address).collect(),
-            exports: exports.filter(|(_, ports)| !ports.is_empty()).collect(),
+            exports,
+            busy_exports,
             nodes: Vec::new(),
         }
     }
@@ -255,8 +264,7 @@ mod tests {
 
     fn with_instance(catalog: &Catalog, service: &str, port: u16) -> Catalog {
         let address = ([10, 0, 0, 1], port).into();
-        let instance =
-            Some(Instance { address, ports: BTreeMap::new(), ready: true, zone: String::new() });
+        let instance = Some(Instance::ready(address, BTreeMap::new()));
         let registration = Registration::new(name(service), port.into(), instance);
         let mut mesh = MeshState::clone(&catalog.mesh);
         mesh.apply(MeshCommand::Register(vec![registration]));
@@ -299,8 +307,7 @@ mod tests {
         };
         let register = |port: u16| {
             let (address, ports) = (([10, 0, 0, 1], port).into(), [(80, Default::default())]);
-            let instance =
-                Instance { address, ports: ports.into(), ready: true, zone: String::new() };
+            let instance = Instance::ready(address, ports.into());
             Registration::new(name("api"), port.into(), Some(instance))
         };
         assert_eq!(endpoints_after(register(1)), [1]);

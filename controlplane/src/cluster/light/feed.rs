@@ -59,12 +59,7 @@ impl LightServer {
         loop {
             self.registrar.renew(id);
             if let Some(address) = self.gateway_address(listen).await {
-                let instance = Some(Instance {
-                    address,
-                    ports: BTreeMap::new(),
-                    ready: true,
-                    zone: String::new(),
-                });
+                let instance = Some(Instance::ready(address, BTreeMap::new()));
                 let mesh = self.member.replicated.borrow().mesh.clone();
                 if !mesh.is_unused() && mesh.instance(&service, id) != instance.as_ref() {
                     self.registrar.register(Registration::new(service.clone(), id, instance));

@@ -171,7 +171,7 @@ mod tests {
         let register = |id: u16| {
             let address = ([10, 0, 0, 1], id).into();
             let ports = [(80, Default::default())].into();
-            let instance = Instance { address, ports, ready: true, zone: String::new() };
+            let instance = Instance::ready(address, ports);
             Registration::new("api".parse().unwrap(), id.into(), Some(instance))
         };
         let mut mesh = MeshState::default();

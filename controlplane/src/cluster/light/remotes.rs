@@ -62,9 +62,11 @@ impl Remote {
             self.reached = Instant::now();
         }
         match response {
-            Err(LightError::Rejected(_)) => {
-                Some(RemoteView { exports: BTreeMap::new(), ..last?.clone() })
-            }
+            Err(LightError::Rejected(_)) => Some(RemoteView {
+                exports: BTreeMap::new(),
+                busy_exports: BTreeMap::new(),
+                ..last?.clone()
+            }),
             response => response.ok(),
         }
     }

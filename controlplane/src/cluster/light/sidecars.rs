@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout};
 use super::session::Session;
 use super::state::Registration;
 use crate::cluster::CertificateRequest;
-use crate::cluster::features::INSTANCE_ZONES;
+use crate::cluster::features::{BUSY_PORTS, INSTANCE_ZONES};
 use crate::cluster::member::{Member, lock};
 use crate::mesh::{Instance, LimitCall, Poll, Signed, Update, is_zone};
 
@@ -75,6 +75,7 @@ impl Session<'_> {
     async fn register(&self, instance: &mut Instance) -> Result<bool, LightError> {
         if !(1..=MAX_PORTS).contains(&instance.ports.len())
             || instance.ports.contains_key(&0)
+            || instance.busy_ports.len() > MAX_PORTS
             || instance.address.port() == 0
         {
             let text = format!("an instance needs 1 to {MAX_PORTS} ports, none of which is 0");
@@ -97,6 +98,9 @@ impl Session<'_> {
         let drops_zone = !instance.zone.is_empty() && !self.server.member.enable_zones().await;
         if drops_zone {
             instance.zone.clear();
+        }
+        if self.server.member.has_member_below(BUSY_PORTS) {
+            instance.busy_ports.clear();
         }
         let is_new =
             self.server.member.replicated.borrow().mesh.instance(service, id) != Some(instance);

@@ -301,8 +301,7 @@ mod tests {
         assert_eq!(state.apply(MeshCommand::Revoke(name("api"))), Response::Stale);
         assert_eq!(state.apply(MeshCommand::Invite(name("api"))), Response::Revision(0));
         let address = "10.0.0.1:15006".parse().unwrap();
-        let instance =
-            Some(Instance { address, ports: BTreeMap::new(), ready: true, zone: String::new() });
+        let instance = Some(Instance::ready(address, BTreeMap::new()));
         state.register(Registration::new(name("api"), 7, instance));
         assert!(state.instance(&name("api"), 7).is_some());
         state.apply(MeshCommand::Revoke(name("api")));
@@ -360,7 +359,7 @@ mod tests {
     fn only_expired_instances_are_a_last_resort() {
         let register = |id: u16, ready| {
             let (address, ports) = (([10, 0, 0, 1], id % 100).into(), [(80, Default::default())]);
-            let instance = Instance { address, ports: ports.into(), ready, zone: String::new() };
+            let instance = Instance { ready, ..Instance::ready(address, ports.into()) };
             MeshCommand::Register(vec![Registration::new(name("api"), id.into(), Some(instance))])
         };
         let remove = |id, has_expired| {

@@ -73,8 +73,10 @@ impl ActiveConfig {
         let places =
             if matches!(policy, Policy::Key(_)) { members.first } else { members.weighted };
         let (mut place, is_healthy) = of(places, policy)?;
-        if !is_healthy && let Some((other, true)) = of(members.reserve, Policy::LeastLoad) {
-            place = other;
+        if !is_healthy {
+            let tiers = self.members.reserve_tiers(backend);
+            let mut choices = tiers.filter_map(|tier| of(tier, Policy::LeastLoad));
+            place = choices.find(|(_, is_healthy)| *is_healthy).map_or(place, |(other, _)| other);
         }
 
         Some(Target { key, is_timed, failed, ..self.target(place, rule, backend) })

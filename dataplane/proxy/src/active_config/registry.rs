@@ -6,7 +6,7 @@
 
 #![forbid(unsafe_code)]
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -41,6 +41,7 @@ use crate::policy::limit_headers::{self, QuotaWindow};
 use crate::policy::limit_plan::LimitPlan;
 use crate::policy::named_siblings::NamedSiblings;
 use crate::policy::rule_plan::RulePlan;
+use crate::revocation::RulesByName;
 
 /// Assigns a slot (node-wide number) to each endpoint in use. Owned by the control thread.
 ///
@@ -81,6 +82,7 @@ struct Variant {
 struct Transport {
     variant: Variant,
     tls: Option<UpstreamTls>,
+    is_remote: bool,
 }
 
 impl Transport {
@@ -91,7 +93,8 @@ impl Transport {
     fn with_tls(backend: BackendView<'_>, tls: Option<&UpstreamTls>) -> Self {
         let checked_by = backend.health_check().map(|_| backend.name().to_owned());
         let identity = tls.map(|tls| tls.identity().clone());
-        Self { variant: Variant { tls: identity, tunnel: None, checked_by }, tls: tls.cloned() }
+        let variant = Variant { tls: identity, tunnel: None, checked_by };
+        Self { variant, tls: tls.cloned(), is_remote: false }
     }
 
     /// The transport of a group of endpoints, given the backend's own transport `self`.
@@ -102,7 +105,9 @@ impl Transport {
                 transport.variant.tunnel = Some(tunnel.identity().clone());
                 transport
             }
-            (tls, tunnel) => Self::with_tls(backend, tls.or(tunnel)),
+            (tls, tunnel) => {
+                Self { is_remote: group.is_remote, ..Self::with_tls(backend, tls.or(tunnel)) }
+            }
         }
     }
 }
@@ -194,20 +199,20 @@ impl EndpointRegistry {
                 let (slot, shared) = self.register(address, &transport.variant);
                 *places.entry(slot).or_insert_with(|| {
                     let (text, tls) = (AddressText::of(address), transport.tls.clone());
-                    endpoints.push(Endpoint { address, text, slot, shared, tls });
+                    let is_remote = transport.is_remote;
+                    endpoints.push(Endpoint { address, text, slot, shared, tls, is_remote });
                     endpoints.len() as u32 - 1
                 })
             };
             let groups = inputs.mesh.endpoints.get(view.name()).map_or(&[][..], Vec::as_slice);
-            let (mut instances, mut gateways) = (Vec::new(), Vec::new());
+            let mut tiers = BTreeMap::<usize, Vec<u32>>::new();
             for group in groups {
                 let transport = transport.of_group(view, group);
-                let places =
-                    group.addresses.iter().map(|it| (place_with((*it).into(), &transport), 1.0));
-                if group.is_reserve { &mut gateways } else { &mut instances }.extend(places);
+                let places = group.addresses.iter().map(|it| place_with((*it).into(), &transport));
+                tiers.entry(group.tier).or_default().extend(places);
             }
-            if groups.iter().any(|group| !group.is_reserve) {
-                members.push_with_failover(&instances, Vec::new(), &gateways);
+            if tiers.contains_key(&0) {
+                members.push(Vec::new(), tiers.into_values());
                 continue;
             }
             let socket = socket.map(|address| (place_with(address, &transport), 1.0));
@@ -234,7 +239,7 @@ impl EndpointRegistry {
                 }
             }
             reserve.retain(|place| first.iter().all(|(other, _)| other != place));
-            members.push_with_failover(&first, reserve, &gateways);
+            members.push(first, [reserve].into_iter().chain(tiers.into_values()));
         }
         members
     }
@@ -345,6 +350,7 @@ impl EndpointRegistry {
             settings: inputs.settings,
             profiles: crate::profile::Profiles::new(&inputs.settings, inputs.mesh.is_sidecar()),
             departure: inputs.mesh.departure.clone(),
+            trust: inputs.mesh.trust.clone(),
             descriptors,
             socket_guard: SocketGuard::new(&inputs.paths),
             endpoints,
@@ -353,6 +359,7 @@ impl EndpointRegistry {
             key_tables,
             breakers,
             places,
+            rules_by_name: RulesByName::new(if has_access_policies { &rule_plans } else { &[] }),
             rule_plans,
             has_access_policies,
             has_guards,
@@ -415,7 +422,7 @@ fn rule_plans(
             Arc::new(FilterPlan::new(filters, auth, &mut plan_inputs))
         });
         let max_silence = rule.response_timeout().unwrap_or(inputs.settings.response_timeout);
-        RulePlan::new(rule.timeouts(), max_silence, filters)
+        RulePlan::new(rule, max_silence, filters)
     });
     plans.collect()
 }

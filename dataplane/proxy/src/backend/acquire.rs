@@ -10,7 +10,7 @@ use super::reuse::Scope;
 use super::target::Target;
 use crate::error::ProxyError;
 use crate::exchange::{ExchangeId, Upstream};
-use crate::{Context, HttpProxy};
+use crate::{Context, Direction, HttpProxy};
 
 impl HttpProxy {
     /// Returns a connection to `target`. `may_reuse` allows the use of an idle HTTP/1 connection.
@@ -31,6 +31,7 @@ impl HttpProxy {
             target.reuse = target.reuse.max(ConnectionReuse::Private);
         }
 
+        target.is_program = exchange.peer.direction == Some(Direction::Inbound);
         target.is_fastcgi = exchange.attempt.reuse.is_fastcgi();
         if target.is_fastcgi {
             target.is_http2 = false;

@@ -39,6 +39,17 @@ pub enum Failure {
     Error(ProxyError),
 }
 
+impl Failure {
+    pub(crate) fn is_timeout(self) -> bool {
+        matches!(
+            self,
+            Self::Error(
+                ProxyError::ConnectTimeout | ProxyError::ResponseTimeout | ProxyError::Stalled
+            )
+        )
+    }
+}
+
 impl From<ProxyError> for Failure {
     fn from(error: ProxyError) -> Self {
         Self::Error(error)

@@ -84,31 +84,35 @@ pub(crate) struct Members {
     /// For each backend, the end offsets of its regular endpoints, its standby endpoints and its
     /// weighted selection table.
     ends: Vec<[u32; 3]>,
+    /// For each backend, the lengths of the tiers that make up its standby endpoints.
+    tier_lens: Vec<Box<[usize]>>,
 }
 
 impl Members {
-    /// Adds the next backend: its regular endpoints with their weights, and its standby endpoints.
-    pub(crate) fn push(&mut self, first: &[(u32, f64)], reserve: &[u32]) {
+    /// Adds the next backend: its regular endpoints with their weights, and the tiers of its standby
+    /// endpoints. Without regular endpoints, the first tier that has any takes their place.
+    pub(crate) fn push(
+        &mut self,
+        mut first: Vec<(u32, f64)>,
+        tiers: impl IntoIterator<Item = Vec<u32>>,
+    ) {
+        let mut tiers: Vec<_> = tiers.into_iter().filter(|tier| !tier.is_empty()).collect();
+        if first.is_empty() && !tiers.is_empty() {
+            first.extend(tiers.remove(0).into_iter().map(|place| (place, 1.0)));
+        }
+
         let places: Vec<u32> = first.iter().map(|(place, _)| *place).collect();
-        self.ends.push([&places, reserve, &weighted_slots(first)].map(|list| {
-            self.places.extend_from_slice(list);
+        self.ends.push([places, tiers.concat(), weighted_slots(&first)].map(|list| {
+            self.places.extend(list);
             self.places.len() as u32
         }));
+        self.tier_lens.push(tiers.iter().map(Vec::len).collect());
     }
 
-    /// Adds the next backend like [`Self::push`], with the gateways of other clusters as
-    /// last-resort endpoints.
-    pub(crate) fn push_with_failover(
-        &mut self,
-        first: &[(u32, f64)],
-        mut reserve: Vec<u32>,
-        gateways: &[(u32, f64)],
-    ) {
-        if first.is_empty() && !gateways.is_empty() {
-            return self.push(gateways, &reserve);
-        }
-        reserve.extend(gateways.iter().map(|(place, _)| *place));
-        self.push(first, &reserve);
+    /// The standby endpoints of a backend, by tier, beginning with the preferred one.
+    pub(crate) fn reserve_tiers(&self, backend: BackendId) -> impl Iterator<Item = &[u32]> {
+        let mut rest = self.of(backend).reserve;
+        self.tier_lens[backend.0 as usize].iter().filter_map(move |len| rest.split_off(..*len))
     }
 
     #[inline]
@@ -132,12 +136,22 @@ mod tests {
     #[test]
     fn backends_have_separate_member_lists() {
         let mut members = Members::default();
-        members.push(&[(3, 1.0), (1, 2.0)], &[]);
-        members.push(&[], &[]);
-        members.push(&[(2, 1.0)], &[5, 4]);
+        members.push(vec![(3, 1.0), (1, 2.0)], []);
+        members.push(Vec::new(), []);
+        members.push(vec![(2, 1.0)], [vec![5, 4]]);
         let of = |n| (members.of(BackendId(n)).first, members.of(BackendId(n)).reserve);
         assert_eq!([of(0), of(1), of(2)], [(&[3, 1][..], &[][..]), (&[], &[]), (&[2], &[5, 4])]);
         assert_eq!(members.of(BackendId(2)).weighted, [2]);
+    }
+
+    #[test]
+    fn the_first_tier_with_endpoints_replaces_missing_regular_ones() {
+        let mut members = Members::default();
+        members.push(Vec::new(), [vec![], vec![1, 2], vec![3], vec![], vec![4, 5]]);
+
+        let tiers: Vec<_> = members.reserve_tiers(BackendId(0)).collect();
+        assert_eq!(members.of(BackendId(0)).first, [1, 2]);
+        assert_eq!(tiers, [&[3][..], &[4, 5]]);
     }
 
     #[test]

@@ -8,6 +8,7 @@ pub(super) mod connect;
 pub(super) mod dial;
 pub(super) mod endpoint_failure;
 mod failover;
+pub(super) mod handshakes;
 pub(super) mod health_checks;
 mod lenders;
 pub(super) mod members;

@@ -65,6 +65,8 @@ pub(crate) enum Verdict {
     AwaitClose,
     /// A FastCGI script works on after its response, and gets `responseTimeout` to end.
     AwaitScript,
+    /// The backend has responded early, and may still be reading the upload. It closes after that.
+    HalfClose,
     /// A reset frees the local port at once, which matters while a backend fails every request.
     Reset,
     Close,

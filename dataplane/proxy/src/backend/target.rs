@@ -16,6 +16,8 @@ pub(crate) struct Target {
     pub(crate) is_http2: bool,
     /// Whether the request is sent as FastCGI. Set when the connection is acquired.
     pub(crate) is_fastcgi: bool,
+    /// Whether the endpoint is a sidecar's own program. Set when the connection is acquired.
+    pub(crate) is_program: bool,
     /// The backend's policy for reusing connections.
     pub(crate) reuse: ConnectionReuse,
     /// The endpoint's number on this node, stable across configuration changes.

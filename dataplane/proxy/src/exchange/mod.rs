@@ -39,6 +39,7 @@ use super::observe::record::Record;
 use super::observe::request_id::RequestId;
 use super::peer::Peer;
 use super::reroute::Rerouting;
+use super::revocation::AdmittedRequest;
 use super::rls::RlsCall;
 use super::spool::SpooledUpload;
 
@@ -78,6 +79,7 @@ pub(super) struct Exchange {
     pub(super) client_address: Address,
     pub(super) request: Request,
     pub(super) routing: Routing,
+    pub(super) admitted: AdmittedRequest,
     pub(super) holdings: Holdings,
     pub(super) attempt: Attempt,
     pub(super) response: Response,
@@ -182,7 +184,6 @@ pub(super) struct Routing {
     /// The event that the request waits for. Its head is in `held_head` meanwhile.
     pub(super) wait: Option<Wait>,
     pub(super) held_head: Vec<u8>,
-    pub(super) admitted: super::revocation::AdmittedRequest,
     /// Whether another shard has already been asked for an idle backend connection for this
     /// request.
     pub(super) has_borrowed: bool,
@@ -271,6 +272,8 @@ pub(super) struct Response {
     /// When the backend's final head arrived.
     pub(super) head_received: Option<Nanos>,
     pub(super) interim_count: u16,
+    /// Whether the response is complete, while the request body is still being forwarded.
+    pub(super) is_early: bool,
     /// Whether the backend has sent `100 Continue`.
     pub(super) has_continued: bool,
     /// Additional response header lines, added by rate limits, CORS and redirects.
@@ -292,6 +295,7 @@ impl Exchange {
             peer,
             request: Request::default(),
             routing: Routing::default(),
+            admitted: AdmittedRequest::default(),
             holdings: Holdings::default(),
             attempt: Attempt::default(),
             response: Response::default(),
@@ -312,6 +316,7 @@ impl Exchange {
             peer,
             request,
             routing,
+            admitted: _,
             holdings: _,
             attempt,
             response,
@@ -344,7 +349,7 @@ impl Exchange {
         self.record.release(buffers);
         self.attempt.replay.discard(buffers);
         buffers.put(&mut self.routing.held_head);
-        self.routing.admitted.release(buffers);
+        self.admitted.release();
         buffers.put(&mut self.request.early_body.data);
         buffers.put(&mut self.request.early_body.trailers);
         self.request.early_body.spooled = None;

@@ -3,6 +3,7 @@
 //! ```text
 //! Connecting --> Busy <--response, request--> Idle --lent--> Idle on another shard
 //!                  |--101--> Tunnel
+//!                  |--early response--> Uploading --> Closing
 //!                  \--Connection: close--> Closing
 //! ```
 
@@ -21,6 +22,7 @@ use crate::error::ProxyError;
 use crate::exchange::{Downstream, ExchangeId, FOREVER, Replay, Request};
 use crate::input::BodyData;
 use crate::output::Output;
+use crate::profile::connect_timeout;
 use crate::state::Io;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,6 +30,8 @@ pub(crate) enum State {
     Connecting(ExchangeId),
     Busy(ExchangeId),
     Tunnel(ExchangeId),
+    /// The response is complete, and a sidecar still sends the request body.
+    Uploading(ExchangeId),
     Idle,
     /// The last response is complete, and the backend is about to close.
     Closing,
@@ -47,6 +51,8 @@ pub(crate) struct BackendConn {
     pub(super) is_reused: bool,
     /// When the connection last became idle.
     pub(crate) idle_since: Nanos,
+    /// When the connection leaves the shared pool for good.
+    pub(super) reuse_deadline: Option<Nanos>,
     /// The client connection that this one belongs to, if it is private.
     pub(super) client: Option<ConnKey>,
     pub(crate) is_paused: bool,
@@ -107,6 +113,7 @@ impl BackendConn {
             timer: Deadline::default(),
             is_reused: false,
             idle_since: Nanos(0),
+            reuse_deadline: None,
             client: None,
             is_paused: false,
             is_bulk: false,
@@ -127,6 +134,12 @@ impl BackendConn {
     #[inline]
     pub(crate) fn is_connecting(&self) -> bool {
         matches!(self.state, State::Connecting(_))
+    }
+
+    /// Whether the connection is still open in both directions after its complete response.
+    pub(super) fn takes_more(&self) -> bool {
+        self.response.persistence != Persistence::Unknown
+            && !(self.has_send_failed || self.is_reset || self.is_half_closed)
     }
 
     /// Appends the request head that `write` produces to the connection's output, and starts the
@@ -251,6 +264,8 @@ impl HttpProxy {
         let (key, out) = self.dial_backend(cx, &target, preface)?;
         let mut backend = BackendConn::new(key, target, State::Connecting(id));
         backend.out = out;
+        self.backends.handshakes.begin(&target);
+        backend.reuse_deadline = self.served.get().reuse_deadline(&target, self.now.mono);
 
         let downstream = self.exchanges.peek(id).map(|exchange| exchange.downstream);
         // Many streams dial at once, and their bodies would take all receive buffers.
@@ -269,7 +284,7 @@ impl HttpProxy {
         backend.timer.set(
             &mut self.io.wheel,
             key,
-            self.now.mono.after(self.settings.connect_timeout),
+            self.now.mono.after(connect_timeout(&self.settings, &target)),
         );
         self.h1.backends.put(backend);
         Ok(key)
@@ -279,6 +294,7 @@ impl HttpProxy {
         let Some(backend) = self.h1.backends.get(key) else { return };
         let State::Connecting(id) = backend.state else { return };
         backend.state = State::Busy(id);
+        self.backends.handshakes.end(&backend.target);
         backend.timer.set(&mut self.io.wheel, key, FOREVER);
         let Some(exchange) = self.exchanges.get(id) else { return };
         exchange.attempt.connected = self.now.mono;
@@ -315,7 +331,9 @@ impl HttpProxy {
         if backend.out.encoded() == 0 && std::mem::take(&mut backend.shutdown_pending) {
             cx.driver.shutdown_write(key);
         }
-        let (State::Busy(id) | State::Tunnel(id)) = backend.state else { return };
+        let (State::Busy(id) | State::Tunnel(id) | State::Uploading(id)) = backend.state else {
+            return;
+        };
         let (pending, has_ended) = (backend.out.pending(), backend.has_ended);
         let Some(exchange) = self.exchanges.get(id) else { return };
         if exchange.is_health_check() {

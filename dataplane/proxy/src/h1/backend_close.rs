@@ -16,7 +16,7 @@ use crate::backend::share::IdlePeriod;
 use crate::error::ProxyError;
 use crate::exchange::{ExchangeId, Upstream};
 use crate::output::UnsentOutput;
-use crate::relay_end;
+use crate::{early_response, relay_end};
 
 /// Maximum number of idle connections to removed endpoints closed per event loop iteration. Each
 /// takes about 10 us.
@@ -112,6 +112,10 @@ impl HttpProxy {
             State::Idle => return self.idle_backend_ended(cx, key),
             State::Closing => return self.close_idle_backend(cx, key),
             State::Tunnel(id) => return self.tunnel_backend_ended(cx, id, is_orderly),
+            State::Uploading(id) => {
+                early_response::end_upload(self, cx, id);
+                return;
+            }
             State::Connecting(id) | State::Busy(id) => id,
         };
         match &backend.response.body {
@@ -171,6 +175,7 @@ impl HttpProxy {
                 backend.is_reset |= !relay_end::follows_eof(error);
                 self.resume_downstream(id);
             }
+            State::Uploading(id) => _ = early_response::end_upload(self, cx, id),
             _ => {}
         }
     }
@@ -194,6 +199,9 @@ impl HttpProxy {
         verdict: Verdict,
     ) {
         let Some(mut backend) = self.h1.backends.take(key) else { return };
+        if backend.is_connecting() {
+            self.backends.handshakes.end(&backend.target);
+        }
         let is_served = self.attempts().end_at(&backend.target);
         self.io.buffers.put(&mut backend.response.input);
         backend.response = ResponseState::default();
@@ -217,7 +225,10 @@ impl HttpProxy {
             Verdict::AwaitClose => {
                 self.park_backend(cx, backend, State::Closing, period(CLOSE_TIMEOUT));
             }
-            Verdict::AwaitScript => {
+            Verdict::AwaitScript | Verdict::HalfClose => {
+                if verdict == Verdict::HalfClose {
+                    cx.driver.shutdown_write(key);
+                }
                 let period = period(self.settings.response_timeout);
                 self.park_backend(cx, backend, State::Closing, period);
             }
@@ -237,7 +248,8 @@ impl HttpProxy {
         backend: Box<BackendConn>,
         idle: IdlePeriod,
     ) {
-        if backend.client.is_some() || self.draining {
+        let deadline = backend.reuse_deadline.map_or(idle.deadline, |it| it.min(idle.deadline));
+        if backend.client.is_some() || self.draining || deadline <= idle.since {
             return self.close_backend(cx, backend);
         }
         let Some(latest) = self.backends.pool.put(backend.target.slot, backend.key, idle.since)
@@ -246,7 +258,7 @@ impl HttpProxy {
         };
 
         self.stats.idle_upstreams.set(self.backends.pool.idle() as u64);
-        let idle = IdlePeriod { deadline: idle.deadline.min(latest), ..idle };
+        let idle = IdlePeriod { deadline: deadline.min(latest), ..idle };
         self.park_backend(cx, backend, State::Idle, idle);
     }
 

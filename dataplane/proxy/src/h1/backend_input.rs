@@ -11,6 +11,7 @@ use super::backend::State;
 use crate::Context;
 use crate::HttpProxy;
 use crate::backend::reuse::{Persistence, Verdict};
+use crate::early_response;
 use crate::error::ProxyError;
 use crate::exchange::{Downstream, ExchangeId, Upstream};
 use crate::input::{BodyData, Input};
@@ -83,6 +84,10 @@ impl HttpProxy {
                 self.tunnel_to_client(id, cx.driver.bytes(recv_buffer));
                 self.note_tunnel_buffer(cx, id, key, recv_buffer.len());
                 self.throttle_backend(cx, key, id);
+            }
+            State::Uploading(id) => {
+                self.stats.unsolicited.add(1);
+                early_response::end_upload(self, cx, id);
             }
             State::Idle => {
                 self.stats.unsolicited.add(1);
@@ -254,6 +259,22 @@ impl HttpProxy {
         if has_surplus {
             self.stats.unsolicited.add(1);
         }
+        // The next sidecar may still be busy with a body that has left this one.
+        let is_early = !exchange.request.is_complete
+            || backend.out.pending() > 0
+            || backend.response.persistence == Persistence::KeepAlive(Nanos(0));
+        if is_early
+            && !has_surplus
+            && backend.takes_more()
+            && exchange.upload_may_outlast_response()
+        {
+            backend.state = State::Uploading(id);
+            if std::mem::take(&mut backend.is_paused) {
+                cx.driver.resume(key);
+            }
+            return early_response::continue_upload(self, id);
+        }
+
         let is_clean = exchange.request.is_complete && !has_surplus && !exchange.is_health_check();
         let verdict = if is_working {
             Verdict::AwaitScript

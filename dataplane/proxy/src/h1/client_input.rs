@@ -1,5 +1,7 @@
 //! Parses the requests of HTTP/1 clients, and applies backpressure to clients that send too fast.
 
+use std::io;
+
 use driver::{ConnKey, Driver, Event, RecvBuffer};
 use http_codec::write::{ResponseFraming, Scheme};
 use http_codec::{Body, BodyEvent, Framing, RequestHead, Sender, Version};
@@ -12,6 +14,7 @@ use crate::exchange::{Downstream, ExchangeId};
 use crate::heavy::{Task, Visit};
 use crate::input::{BodyData, Input, Located};
 use crate::phases::Resume;
+use crate::relay_end;
 
 /// Bytes of pipelined input that may be buffered behind the current request, in addition to one
 /// head of the maximum size.
@@ -28,6 +31,7 @@ impl HttpProxy {
             Event::Sent(key, payload) => self.h1_client_sent(cx, key, payload),
             Event::Reset(key, error) => match self.tunnel_of_client(key) {
                 Some(id) => self.tunnel_client_reset(cx, id, &error),
+                None if has_unread_upload(self, cx.driver, key, &error) => {}
                 None => self.close_h1_client(cx, key, Some(ProxyError::ClientGone)),
             },
             Event::SendFailed(key, _) => match self.tunnel_of_client(key) {
@@ -114,6 +118,13 @@ impl HttpProxy {
             let data = input.data(cx.driver, at);
             match client.stage {
                 Stage::Head if client.out.pending() > credit => break, // it reads no responses
+                Stage::Head
+                    if !client.input.has_had_request
+                        && client.peer.is_member()
+                        && self.served.get().distrusts_caller(cx.driver, key) =>
+                {
+                    return crate::trust::reset(self, cx, key);
+                }
                 Stage::Head if at > 0 && visit.is_over() => {
                     if !std::mem::replace(&mut client.input.is_scheduled, true) {
                         self.heavy.push(Task::Pipeline(key));
@@ -318,6 +329,21 @@ impl HttpProxy {
         }
         self.serve_http2(cx, key, client.peer, source);
     }
+}
+
+/// Whether a client that has closed its socket after an early response has left a part of its upload
+/// in the kernel. The driver still reports that, and then the EOF.
+fn has_unread_upload(
+    proxy: &HttpProxy,
+    driver: &impl Driver,
+    key: ConnKey,
+    error: &io::Error,
+) -> bool {
+    let Some(client) = proxy.h1.clients.peek(key) else { return false };
+    let exchange = client.exchange().and_then(|id| proxy.exchanges.peek(id));
+
+    exchange.is_some_and(|exchange| exchange.response.is_early)
+        && relay_end::has_unread_input(driver, key, client.is_paused, error)
 }
 
 /// Whether a new client has chosen HTTP/2, by ALPN or by prior knowledge.

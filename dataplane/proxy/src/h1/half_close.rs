@@ -17,7 +17,10 @@ impl Connections {
     #[cold]
     pub(crate) fn half_closed_timeout(&self, exchange: &Exchange, profiles: &Profiles) -> Nanos {
         let profile = profiles.of(&exchange.peer);
-        if self.is_half_close_forwarded(exchange) || self.holds_tunnel_data(exchange) {
+        if self.is_half_close_forwarded(exchange)
+            || self.holds_tunnel_data(exchange)
+            || exchange.response.is_early
+        {
             profile.half_closed_timeout
         } else {
             profile.half_close_grace

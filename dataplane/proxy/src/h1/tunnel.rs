@@ -109,7 +109,7 @@ impl HttpProxy {
     }
 
     /// The tunnel that a client connection carries, if any.
-    pub(super) fn tunnel_of_client(&self, key: ConnKey) -> Option<ExchangeId> {
+    pub(crate) fn tunnel_of_client(&self, key: ConnKey) -> Option<ExchangeId> {
         match self.h1.clients.peek(key)?.stage {
             Stage::Tunnel(id) => Some(id),
             _ => None,

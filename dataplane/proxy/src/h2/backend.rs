@@ -8,8 +8,9 @@ use super::Side;
 use crate::Context;
 use crate::HttpProxy;
 use crate::backend::connect::RetryReason;
+use crate::early_response;
 use crate::error::ProxyError;
-use crate::exchange::{Downstream, ExchangeId, Upstream};
+use crate::exchange::{Downstream, Exchange, ExchangeId, Upstream};
 use crate::grpc::GrpcStatus;
 use crate::input::{BodyData, Located};
 use crate::response::Rejection;
@@ -110,6 +111,12 @@ impl HttpProxy {
         trailers: &[u8],
     ) {
         self.forward_response_end(id, trailers);
+        if early_response::is_uploading(self, id)
+            && self.exchanges.peek(id).is_some_and(Exchange::upload_may_outlast_response)
+        {
+            return early_response::continue_upload(self, id);
+        }
+
         self.detach_upstream(cx, id);
         self.attempts().complete(id);
         self.response_sent(id);
@@ -135,6 +142,11 @@ impl HttpProxy {
         code: ErrorCode,
         by_peer: bool,
     ) {
+        // This is how a backend declines the rest of the body (RFC 9113 section 8.1).
+        if early_response::end_upload(self, cx, id) {
+            return;
+        }
+
         let Some(exchange) = self.exchanges.get(id) else { return };
         let error = match (exchange.response.status, by_peer) {
             // The backend may notice the client's deadline before our timer does.
@@ -194,6 +206,9 @@ impl HttpProxy {
             }
         }
         for (index, id) in streams.into_iter().enumerate() {
+            if early_response::end_upload(self, cx, id) {
+                continue;
+            }
             let Some(exchange) = self.exchanges.get(id) else { continue };
             exchange.attempt.has_failed = Some(true);
             let error = if exchange.response.status == 0 { error } else { ProxyError::Truncated };

@@ -19,6 +19,7 @@ use driver::conn::{Deadline, Keyed, Table};
 use driver::{ConnKey, Driver};
 use http_codec::h2::{self, StreamId};
 
+use super::backend::target::Target;
 use super::buffers::LARGE_BUFFER_BYTES;
 use super::exchange::ExchangeId;
 use super::exchange::upload_credit::UploadProgress;
@@ -49,7 +50,8 @@ type Codec = h2::Connection<ExchangeId>;
 pub(super) struct Connections {
     table: Table<Conn>,
     pool: pool::Pool,
-    /// Exchanges of HTTP/2 clients whose request bodies are ready to be forwarded again.
+    /// Exchanges of HTTP/2 clients whose request bodies are ready to be forwarded again, and those
+    /// whose upload after an early response may be over.
     pub(super) resumed: Vec<ExchangeId>,
     /// Scratch buffer for the exchanges whose queued HTTP/2 DATA has just been fully written.
     drained: Vec<ExchangeId>,
@@ -185,12 +187,24 @@ impl Connections {
         Some(&mut self.table.get(key)?.out.send)
     }
 
-    /// The peers of all client connections.
-    pub(super) fn clients(&self) -> impl Iterator<Item = &Peer> {
+    /// All client connections, with their peers.
+    pub(super) fn clients(&self) -> impl Iterator<Item = (ConnKey, &Peer)> {
         self.table.iter().filter_map(|conn| match &conn.side {
-            Side::Client { peer, .. } => Some(&**peer),
+            Side::Client { peer, .. } => Some((conn.key, &**peer)),
             Side::Backend(_) => None,
         })
+    }
+
+    /// All backend connections, with their endpoints.
+    pub(super) fn backends(&self) -> impl Iterator<Item = (ConnKey, &Target)> {
+        self.table.iter().filter_map(|conn| match &conn.side {
+            Side::Client { .. } => None,
+            Side::Backend(backend) => Some((conn.key, &backend.target)),
+        })
+    }
+
+    pub(super) fn is_client(&self, key: ConnKey) -> bool {
+        self.table.peek(key).is_some_and(|conn| matches!(conn.side, Side::Client { .. }))
     }
 
     /// The request body bytes that a client has sent on all streams of its connection.

@@ -57,6 +57,8 @@ pub(super) struct BackendSide {
     pub(super) is_connected: bool,
     /// Whether the connection has left the pool, and closes after its last stream.
     pub(super) is_retired: bool,
+    /// When a shared connection is to be retired.
+    pub(super) reuse_deadline: Option<Nanos>,
     /// The client connection that this one belongs to, if it is private.
     pub(super) client: Option<ConnKey>,
     /// Exchanges that wait for the backend's SETTINGS.
@@ -174,6 +176,11 @@ impl HttpProxy {
             _endpoint: self.served.get().find(&target).map(|endpoint| endpoint.shared.clone()),
             is_connected: false,
             is_retired: !is_shared,
+            reuse_deadline: self
+                .served
+                .get()
+                .reuse_deadline(&target, self.now.mono)
+                .filter(|_| is_shared),
             client: None,
             waiting: Vec::new(),
             unanswered_since: None,

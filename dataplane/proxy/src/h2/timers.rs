@@ -11,7 +11,7 @@ use crate::Context;
 use crate::HttpProxy;
 use crate::error::ProxyError;
 use crate::exchange::FOREVER;
-use crate::profile::{Profile, Profiles};
+use crate::profile::{Profile, Profiles, connect_timeout};
 use crate::state::Io;
 use crate::timers::OUTPUT_CHECK_INTERVAL;
 
@@ -31,7 +31,7 @@ impl Conn {
         let timeout = match self.side {
             Side::Client { .. } => profile.head_timeout,
             Side::Backend(_) if self.codec.is_ready() => settings.response_timeout,
-            Side::Backend(_) => settings.connect_timeout,
+            Side::Backend(ref backend) => connect_timeout(settings, &backend.target),
         };
         Some(self.head_since?.after(timeout))
     }
@@ -45,6 +45,12 @@ impl Conn {
         };
         let idle = self.idle_since.map(|since| since.after(timeout));
         idle.into_iter().chain(announced).min().filter(|_| !self.codec.is_exhausted())
+    }
+
+    /// When a backend connection that is still in the pool must leave it.
+    fn reuse_deadline(&self) -> Option<Nanos> {
+        let Side::Backend(backend) = &self.side else { return None };
+        backend.reuse_deadline.filter(|_| !backend.is_retired)
     }
 
     /// Arms the connection's timer, or makes it fire earlier. Never postpones it, so that constant
@@ -65,6 +71,7 @@ impl Conn {
             needs_polling.then(|| now.after(OUTPUT_CHECK_INTERVAL)),
             self.head_deadline(settings, profile).filter(|_| self.closing.is_none()),
             self.goaway_deadline(settings, profile),
+            self.reuse_deadline(),
             self.idle_since.map(|since| since.after(SHRINK_AFTER)).filter(|at| *at > now),
             Some(self.timer.at()).filter(|at| *at > now),
         ];
@@ -114,6 +121,8 @@ impl HttpProxy {
         {
             let (codec, out) = conn.writer(&mut self.io, 0);
             codec.shut_down(out);
+            self.retire_h2_backend(key);
+        } else if conn.reuse_deadline().is_some_and(|deadline| deadline <= now) {
             self.retire_h2_backend(key);
         } else if conn.idle_since.is_some_and(|since| since.after(SHRINK_AFTER) <= now) {
             conn.codec.shrink();

@@ -180,6 +180,10 @@ impl Recorder<'_> {
     /// Counts and remembers the first error of an exchange.
     pub(crate) fn note_error(&mut self, id: ExchangeId, error: ProxyError) {
         let Some(exchange) = self.exchanges.get(id) else { return };
+        if exchange.response.is_early && error == ProxyError::ClientGone {
+            return; // a client may stop its upload once it has the response
+        }
+
         if let Downstream::Subrequest(_) = exchange.downstream {
             exchange.response.error.get_or_insert(error);
         } else if exchange.response.error.is_none()

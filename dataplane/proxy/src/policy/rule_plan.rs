@@ -10,13 +10,14 @@ use std::sync::Arc;
 use base::time::Nanos;
 use routing::config::extension_filters::{PathDecoding, RequestOptions};
 use routing::config::filters::Filters;
-use routing::config::{BackendId, RuleId, Timeouts};
+use routing::config::{BackendId, RuleId, RuleView};
 
 use crate::active_config::ActiveConfig;
 use crate::auth::RuleAuth;
 use crate::backend::target::Target;
 use crate::exchange::RuleTimeouts;
 use crate::filter::FilterPlan;
+use crate::revocation::RuleName;
 
 /// A rule's precomputed backend or endpoint, which lets its requests skip backend selection.
 #[derive(Clone, Copy, Debug)]
@@ -31,6 +32,7 @@ pub(crate) enum PreselectedBackend {
 /// The precomputed data of one rule.
 #[derive(Debug)]
 pub(crate) struct RulePlan {
+    pub(crate) name: RuleName,
     /// The fast path to the rule's destination. `None` if limits, filters or policies must be
     /// evaluated.
     pub(crate) shortcut: Option<PreselectedBackend>,
@@ -46,14 +48,15 @@ impl RulePlan {
     /// Creates a rule's precomputed data, except for its fixed backend or endpoint, which
     /// `with_shortcuts` fills in later.
     pub(crate) fn new(
-        timeouts: Timeouts,
+        rule: RuleView<'_>,
         response_timeout: Nanos,
         filters: Option<Arc<FilterPlan>>,
     ) -> Self {
         Self {
+            name: RuleName::of(rule),
             shortcut: None,
             only: None,
-            timeouts: RuleTimeouts::new(timeouts, response_timeout),
+            timeouts: RuleTimeouts::new(rule.timeouts(), response_timeout),
             filters,
         }
     }

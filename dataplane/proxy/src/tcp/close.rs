@@ -172,8 +172,8 @@ impl TcpProxy {
         self.relays.put(relay);
     }
 
-    /// Handles a relay's timer: a pending reset, the connect timeout, the idle timeout, or the check
-    /// for vanished peers.
+    /// Handles a relay's timer: a pending reset, the wait for a handshake, the connect timeout, the idle
+    /// timeout, or the check for vanished peers.
     pub(super) fn timer_fired<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -181,6 +181,10 @@ impl TcpProxy {
     ) {
         if let Some(broken) = relay.pending_reset {
             return self.reset_when_drained(cx, relay, broken);
+        }
+        if let Some(target) = relay.target.filter(|_| !relay.has_server) {
+            relay.server.reset_for_retry();
+            return self.connect_in_turn(cx, relay, target);
         }
         if relay.has_server && !relay.is_connected {
             return self.connect_failed(cx, relay, CloseReason::ConnectTimeout);
@@ -315,11 +319,14 @@ impl TcpProxy {
         if !std::mem::take(&mut relay.has_server) {
             return;
         }
-        relay.is_connected = false;
+        let was_connected = std::mem::take(&mut relay.is_connected);
         self.links.take(relay.server.key);
         cx.driver.close(relay.server.key);
         self.stats.upstreams.set(self.stats.upstreams.get() - 1);
         if let Some(target) = &relay.target {
+            if !was_connected {
+                self.handshakes.end(target);
+            }
             self.pool.end(target.slot);
             if self.served.get().find(target).is_none() {
                 self.pool.release(target.slot);

@@ -21,6 +21,7 @@ use crate::backend::dial::dial;
 use crate::backend::target::Target;
 use crate::observe::access_log;
 use crate::policy::circuit_breaker::Rejection;
+use crate::profile::connect_timeout;
 use crate::{Direction, ListenerRole, ProxyError};
 
 /// Maximum connection attempts for one client.
@@ -75,19 +76,42 @@ impl TcpProxy {
         let certificate = cx.driver.certificate(relay.client.key);
         let rule = self.rule_of(accepted.listener, name);
         self.begin_record(&mut relay, accepted, rule);
+        let is_distrusted =
+            relay.is_member && self.served.get().distrusts_caller(cx.driver, relay.client.key);
         let target = match rule {
+            Some(_) if is_distrusted => Err(CloseReason::Denied),
             Some(rule) => self
                 .check_access(&mut relay, rule, certificate)
                 .and_then(|()| self.first_target(&mut relay, rule, accepted.client.ip()))
-                .map(|target| self.redirect(&mut relay, accepted, target)),
+                .and_then(|target| self.redirect(&mut relay, accepted, target)),
             None => Err(CloseReason::NoRoute),
         };
         if let (Ok(target), Some(server)) = (&target, accepted.server) {
             let origin = ForwardedAddresses { client: accepted.client, server };
             self.announce(&mut relay, target, origin);
         }
-        let outcome = target.and_then(|target| self.connect(cx, &mut relay, target));
-        match outcome {
+        match target {
+            Ok(target) => self.connect_in_turn(cx, relay, target),
+            Err(cause) => self.reset(cx, relay, cause),
+        }
+    }
+
+    /// Makes the first connection attempt of a relay, or sets its timer to try that later.
+    pub(super) fn connect_in_turn<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        mut relay: Box<Relay>,
+        target: Target,
+    ) {
+        let waited = self.now.mono.since(relay.started);
+        let pause = self.handshakes.pause(self.served.get(), &target, waited);
+        if let Some(pause) = pause.filter(|_| relay.is_member) {
+            relay.target = Some(target);
+            self.alarm(&mut relay, pause);
+            return self.relays.put(relay);
+        }
+
+        match self.connect(cx, &mut relay, target) {
             Ok(()) => self.relays.put(relay),
             Err(cause) => self.reset(cx, relay, cause),
         }
@@ -185,7 +209,9 @@ impl TcpProxy {
         relay: &mut Relay,
         first: Target,
     ) -> Result<(), CloseReason> {
-        let mut target = first;
+        let is_program = relay.is_inbound
+            || self.served.get().role(relay.listener) == Some(&ListenerRole::OriginalDestination);
+        let mut target = Target { is_program, ..first };
         loop {
             relay.tries = relay.tries.saturating_add(1);
             relay.target = Some(target);
@@ -198,13 +224,14 @@ impl TcpProxy {
                 Ok(key) => {
                     self.stats.upstreams.set(self.stats.upstreams.get() + 1);
                     self.pool.begin(target.slot);
+                    self.handshakes.begin(&target);
                     if let Some(endpoint) = self.served.get().find(&target) {
                         self.pool.hold(target.slot, &endpoint.shared, None);
                     }
                     self.links.put(Box::new(Link { key, client: relay.client.key }));
                     relay.server.key = key;
                     (relay.has_server, relay.is_connected) = (true, false);
-                    self.alarm(relay, self.served.get().settings.connect_timeout);
+                    self.alarm(relay, connect_timeout(&self.served.get().settings, &target));
                     return Ok(());
                 }
                 Err(ProxyError::NoDescriptor) => return Err(CloseReason::NoDescriptor),
@@ -258,6 +285,7 @@ impl TcpProxy {
         let Some(mut relay) = self.relays.take(client) else { return };
         relay.is_connected = true;
         if let Some(target) = &relay.target {
+            self.handshakes.end(target);
             self.served.get().endpoint_succeeded(target, relay.started);
             self.served.get().note_outcome(target, false, self.now.mono);
         }

@@ -68,6 +68,7 @@ impl TcpProxy {
         }
         let read_ahead = self.read_ahead();
         let credit = read_ahead.credit(self.pending);
+        let has_server = relay.has_server;
         let (from, to) = relay.sides(side);
         if read_ahead.must_pace(len, self.stats.connections.get() as usize) {
             from.path.pace(cx.driver, from.key);
@@ -76,7 +77,9 @@ impl TcpProxy {
         if to.send_failed {
             return self.relays.put(relay);
         }
-        from.path.note_stream(cx.driver, (from.key, to.key), len);
+        if has_server {
+            from.path.note_stream(cx.driver, (from.key, to.key), len);
+        }
         let kept = if len >= SPLICE_FROM_BYTES { cx.driver.retain(recv_buffer) } else { None };
         if let Some(kept) = kept {
             self.buffers.fill_list(&mut to.out.kept);

@@ -1,4 +1,5 @@
-//! The TCP proxy's part in the mesh: AccessPolicies for connections, and the original destination.
+//! The TCP proxy's part in the mesh: trust and AccessPolicies for connections, and the original
+//! destination.
 
 #![forbid(unsafe_code)]
 
@@ -17,6 +18,25 @@ use crate::observe::access_log;
 use crate::{Direction, ListenerRole, ProxyError};
 
 impl TcpProxy {
+    /// Resets the relays from or to a trust domain that a new configuration no longer accepts.
+    pub(super) fn reset_distrusted_relays<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let served = self.served.get();
+        let is_distrusted = |relay: &&Relay| {
+            let target = relay.target.filter(|_| relay.has_server);
+            relay.is_member && served.distrusts_caller(cx.driver, relay.client.key)
+                || target
+                    .is_some_and(|it| served.distrusts_callee(cx.driver, relay.server.key, &it))
+        };
+        let clients: Vec<_> =
+            self.relays.iter().filter(is_distrusted).map(|relay| relay.client.key).collect();
+
+        self.now = cx.now;
+        for key in clients {
+            let Some(relay) = self.relays.take(key) else { continue };
+            self.reset(cx, relay, CloseReason::Denied);
+        }
+    }
+
     /// Resets the relays on a sidecar's inbound ports that a new configuration no longer allows. A
     /// caller's pool would otherwise bypass a new policy for as long as its connections are busy.
     pub(super) fn recheck_inbound_relays<D: Driver>(
@@ -122,16 +142,24 @@ impl TcpProxy {
         relay: &mut Relay,
         accepted: &AcceptedClient,
         target: Target,
-    ) -> Target {
-        let Some(address) = accepted.server else { return target };
+    ) -> Result<Target, CloseReason> {
+        let Some(address) = accepted.server else { return Ok(target) };
         let uses_tls = match self.served.get().role(accepted.listener) {
             Some(ListenerRole::OriginalDestination) => false,
             Some(ListenerRole::Sidecar(Direction::Inbound)) if target.is_placeholder() => false,
+            Some(ListenerRole::Tunnel(tunnels)) if tunnels.virtual_ips.contains(&address.ip()) => {
+                return Err(CloseReason::NoRoute);
+            }
             Some(ListenerRole::Tunnel(tunnels)) => tunnels.tls(address).is_some(),
-            _ => return target,
+            _ => return Ok(target),
         };
         relay.is_pinned = true;
-        Target { address: address.into(), uses_tls, list: target.list.wrapping_sub(1), ..target }
+        Ok(Target {
+            address: address.into(),
+            uses_tls,
+            list: target.list.wrapping_sub(1),
+            ..target
+        })
     }
 
     /// Connects to the sidecar of the pod that a client has dialled. `None` if the destination has

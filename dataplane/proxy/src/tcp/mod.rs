@@ -26,6 +26,7 @@ use base::timer_wheel::TimerWheel;
 
 use super::MAX_CLIENTS;
 use super::active_config::ActiveConfig;
+use super::backend::handshakes::Handshakes;
 use super::backend::upstream_pool::UpstreamPool;
 use super::batching::Batching;
 use super::buffers::Buffers;
@@ -67,6 +68,7 @@ pub struct TcpProxy {
     served: Subscriber<ActiveConfig>,
     /// This shard's connection count per endpoint.
     pool: UpstreamPool,
+    handshakes: Handshakes,
     /// Round-robin counter of each backend.
     turns: Vec<u64>,
     random: Random,
@@ -100,6 +102,7 @@ impl TcpProxy {
             links: Table::default(),
             served: setup.served,
             pool: UpstreamPool::default(),
+            handshakes: Handshakes::default(),
             turns: Vec::new(),
             random: Random::new(setup.seed),
             buffers: Buffers::default(),
@@ -121,8 +124,12 @@ impl TcpProxy {
     /// Adopts a new configuration, if one was published.
     pub fn refresh_config<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let generation = self.served.get().config.generation();
+        let trust = self.served.get().trust.clone();
         if self.served.refresh() {
             self.turns.clear();
+            if trust != self.served.get().trust {
+                self.reset_distrusted_relays(cx);
+            }
             // A change of endpoints keeps the generation.
             self.recheck_inbound_relays(cx, generation != self.served.get().config.generation());
             // Release the slots of removed endpoints that have no connections left.

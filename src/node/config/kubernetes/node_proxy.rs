@@ -50,7 +50,7 @@ impl NodeProxy {
             addresses,
             tls: is_unverified_tls.then(|| self.unverified_tls.clone()),
             tunnel,
-            is_reserve: false,
+            ..EndpointGroup::default()
         };
         let (mut direct, mut meshed) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
         for Endpoint { address, sidecar, .. } in endpoints {

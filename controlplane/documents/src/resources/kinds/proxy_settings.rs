@@ -50,7 +50,7 @@ static SIDECARS: &[Field] = &[
         "connectTimeout",
         "5s",
         SPAN,
-        "Time for connecting to a backend, for all callers.",
+        "Time for connecting to a backend, for all callers; by default unlimited for the own program.",
     ),
     optional(
         "responseTimeout",
