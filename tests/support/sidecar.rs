@@ -104,6 +104,14 @@ impl Sidecar {
         self.address(&format!("upstream {service} listening on "))
     }
 
+    /// The addresses of several `--upstream` flags for `service`, in their order.
+    pub fn upstreams(&self, service: &str) -> Vec<SocketAddr> {
+        let prefix = format!("upstream {service} listening on ");
+        let output = self.output();
+        let addresses = output.lines().filter_map(|line| line.strip_prefix(&prefix));
+        addresses.map(|address| address.parse().expect("an address")).collect()
+    }
+
     pub fn inbound(&self) -> SocketAddr {
         self.address("inbound listening on ")
     }

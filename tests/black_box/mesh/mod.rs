@@ -1,10 +1,12 @@
 //! Tests of the service mesh: real sidecars between unmodified programs.
 
 mod clusters;
+mod echo_streams;
 mod identity;
 mod lifecycle;
 mod machines;
 mod name_servers;
+mod open_connections;
 mod plain_callers;
 mod policies;
 mod private_connections;
@@ -13,6 +15,7 @@ mod released_usage;
 mod shared_limits;
 mod streams;
 mod traffic;
+mod transparency;
 mod upgrade;
 mod workload_ca;
 mod zones;
@@ -78,11 +81,16 @@ fn apply_policy(node: &Node, sidecar: &Sidecar, kind: &str, fields: &str) {
         "apiVersion: corelane.dev/v1\nkind: {kind}\nmetadata: {{name: api}}\n\
          spec: {{targetRefs: [{{kind: Service, name: api}}], {fields}}}\n"
     );
-    let output = support::commands::apply(node.admin, &document);
+    await_revision(sidecar, &support::commands::apply(node.admin, &document));
+}
+
+/// Waits until `sidecar` uses the revision that the `output` of `corelane apply` names.
+#[track_caller]
+fn await_revision(sidecar: &Sidecar, output: &str) {
     let revision: f64 =
         output.split_whitespace().last().and_then(|it| it.parse().ok()).expect("a revision");
 
-    eventually("the sidecar has the policy", LIMIT, || {
+    eventually("the sidecar has the revision", LIMIT, || {
         sidecar.metric("corelane_sidecar_revision", &[]) >= revision
     });
 }

@@ -1,5 +1,6 @@
 //! `corelane upgrade` of sidecars.
 
+use std::net::SocketAddr;
 use std::process::Command;
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use super::{
 };
 
 /// The process that serves after an upgrade. It is killed on drop.
-struct Successor(Pid);
+pub(super) struct Successor(Pid);
 
 impl Successor {
     #[track_caller]
@@ -43,8 +44,8 @@ impl Drop for Successor {
 }
 
 #[track_caller]
-fn upgrade(sidecar: &Sidecar) -> Successor {
-    let output = must(sidecar.admin(), &["upgrade", "--keep-streams", "1h"]);
+pub(super) fn upgrade(admin: SocketAddr) -> Successor {
+    let output = must(admin, &["upgrade", "--keep-streams", "1h"]);
     let pid = output.split_whitespace().nth(2).and_then(|pid| Pid::from_raw(pid.parse().ok()?));
     Successor(pid.expect("a process ID"))
 }
@@ -68,7 +69,7 @@ fn upgrades_of_both_sidecars_lose_no_request_and_no_stream() {
     let paths = ["/bytes/100", "/close/100"];
     let load = Load::start(web.upstream("api"), 2, &paths, Duration::from_millis(10));
     load.wait_for(10);
-    let successors = [upgrade(&api), upgrade(&web)];
+    let successors = [upgrade(api.admin()), upgrade(web.admin())];
     load.wait_for(20);
     load.stop().expect_no_failures(30);
 
@@ -92,7 +93,7 @@ fn an_upgrade_keeps_quotas_and_needs_no_node() {
     assert_eq!(admitted(web.upstream("api"), 3), 3);
 
     drop(node);
-    let _successor = upgrade(&api);
+    let _successor = upgrade(api.admin());
     assert!(api.wait().success());
     assert_eq!(admitted(web.upstream("api"), 5), 2);
 }
@@ -114,7 +115,7 @@ fn unreported_usage_outlasts_an_upgrade_and_a_restart() {
     node.signal(Signal::STOP);
     assert_eq!(admitted(web.upstream("api"), 6), 5);
 
-    let successor = upgrade(&api);
+    let successor = upgrade(api.admin());
     assert!(api.wait().success());
     kill_process(successor.0, Signal::TERM).expect("it runs");
     eventually("the new process ends", 4 * LIMIT, || successor.has_ended());
@@ -149,4 +150,23 @@ fn a_broken_binary_leaves_the_sidecar_serving() {
 
     let _successor = Successor::of(&api);
     await_status(web.upstream("api"), "/bytes/1", 200);
+}
+
+#[test]
+#[ignore = "ci: slow"]
+fn a_sidecar_applies_changes_while_the_new_process_hangs() {
+    let dir = Folder::new();
+    let node = cluster(&dir, "home", &[]);
+    let (_program, mut api) = instance(&node, "api", "--upstream 0=api");
+
+    // The new process waits for its first health check, which gets no response.
+    apply_policy(&node, &api, "TrafficPolicy", "healthCheck: {path: /hold, timeout: 1h}");
+    api.signal(Signal::USR2);
+    eventually("it has started", LIMIT, || api.output().matches("sidecar of api").count() == 2);
+
+    apply_policy(&node, &api, "AccessPolicy", "rules: []");
+    await_status(api.upstream("api"), "/bytes/1", 403);
+
+    api.signal(Signal::TERM);
+    assert!(api.wait().success());
 }
