@@ -49,7 +49,7 @@ pub(super) const PIPELINE_RECORDS: u32 = 5;
 /// Older nodes would store an instance without its zone, so that the nodes' states differ.
 pub(super) const INSTANCE_ZONES: Feature = Feature { name: "the zone of a sidecar", level: 5 };
 
-/// The feature level from which an instance is stored with its busy ports. Using it does not raise the
+/// The feature level from which the busy ports of instances and exports are stored. Using it does not raise the
 /// cluster's level, since a slow program must not rule out a rollback.
 pub(super) const BUSY_PORTS: u32 = 8;
 

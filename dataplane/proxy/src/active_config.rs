@@ -126,8 +126,7 @@ pub struct ActiveConfig {
     /// index in `endpoints`.
     places: Box<[u32]>,
     pub(super) rule_plans: Vec<RulePlan>,
-    /// Empty unless there are policies.
-    pub(super) rules_by_name: super::revocation::RulesByName,
+    pub(super) rules_by_route: super::revocation::RulesByRoute,
     /// Whether any rule has an AccessPolicy or an AuthPolicy, or is internal.
     pub(super) has_access_policies: bool,
     /// Whether any rule may refuse requests itself, because of its filters or for lack of a backend.

@@ -43,9 +43,14 @@ impl Sweep {
     /// Returns whether a visit is due, and then schedules the next one.
     #[inline]
     fn begin(&mut self, is_needed: bool, now: Nanos) -> bool {
-        let is_due = is_needed && self.next.is_none_or(|next| next <= now);
-        if is_due || !is_needed {
-            self.next = is_due.then(|| now.after(SWEEP_INTERVAL));
+        if !is_needed {
+            self.next = None;
+            return false;
+        }
+
+        let is_due = self.next.is_none_or(|next| next <= now);
+        if is_due {
+            self.next = Some(now.after(SWEEP_INTERVAL));
         }
         is_due
     }
@@ -89,6 +94,9 @@ fn sweep<D: Driver>(proxy: &mut HttpProxy, cx: &mut Context<'_, D>) {
     let departure = served.departure.clone();
     let trust = served.trust.clone();
     let down_listeners = served.down_listeners();
+    if departure.is_none() && down_listeners.is_empty() {
+        return;
+    }
 
     let is_remote = |peer: &Peer| {
         peer.has_certificate() && trust.as_ref().is_some_and(|it| !it.is_local(peer.identities()))

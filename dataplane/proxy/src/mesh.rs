@@ -266,9 +266,9 @@ impl Exchange {
         may_retry
     }
 
-    /// Whether the calling sidecar or gateway repeats this request after a lost connection, so that
+    /// Whether a sidecar or gateway has sent this request. That repeats it after a lost connection, so
     /// this sidecar must not. A caller that has dialled the address of a pod may only relay bytes.
-    pub(super) fn is_repeated_by_caller(&self) -> bool {
+    pub(super) fn has_proxy_as_caller(&self) -> bool {
         self.peer.direction == Some(Direction::Inbound)
             && self.peer.server_name().is_some_and(|name| !is_pod_server_name(name))
     }

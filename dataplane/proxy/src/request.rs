@@ -146,6 +146,7 @@ impl HttpProxy {
             return self.exchanges.set_timer(id, self.now.mono.after(SHARE_TIMEOUT));
         }
         if peer.direction.is_some()
+            && !target.is_http2
             && let waited = self.now.mono.since(exchange.deadlines.started)
             && let Some(pause) = self.backends.handshakes.pause(served, &target, waited)
             && !self.backends.pool.has(target.slot)

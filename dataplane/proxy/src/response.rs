@@ -207,7 +207,7 @@ impl HttpProxy {
         let occupies_connection = exchange.peer.direction == Some(Direction::Inbound)
             && early_response::is_uploading(self, id)
             && matches!(exchange.downstream, Downstream::Http1(_))
-            && exchange.is_repeated_by_caller();
+            && exchange.has_proxy_as_caller();
 
         let Scratch { fields, text, .. } = &mut self.scratch;
         text.extend_from_slice(&exchange.response.extra_headers);

@@ -8,12 +8,14 @@ use std::sync::Arc;
 
 use driver::Driver;
 use routing::config::access::{Access, Caller};
-use routing::config::{RuleId, RuleView};
+use routing::config::reroute_filters::Visibility;
+use routing::config::{CompiledConfig, PortId, RuleId, RuleView};
 use routing::route;
 
 use crate::active_config::ActiveConfig;
 use crate::error::ProxyError;
 use crate::exchange::{Downstream, Exchange, Wait};
+use crate::filter::FilterPlan;
 use crate::grpc::GrpcStatus;
 use crate::observe::record::PolicyRef;
 use crate::phases::Routed;
@@ -22,8 +24,8 @@ use crate::policy::rule_plan::RulePlan;
 use crate::trust::{self, TrustDomains};
 use crate::{Context, Direction, HttpProxy};
 
-/// The first capacity for a method and a path, so that a slot rarely allocates again.
-const MIN_TEXT_BYTES: usize = 64;
+/// The first capacity for a host, a method and a path, so that a slot rarely allocates again.
+const MIN_TEXT_BYTES: usize = 96;
 /// Capacity above which a slot does not keep that buffer for its next request.
 const MAX_KEPT_TEXT_BYTES: usize = 1 << 10;
 
@@ -34,36 +36,46 @@ pub(crate) struct Enforced {
     generation: u64,
 }
 
-/// Identifies a rule in later configurations, by hashes of its route's name and of its own.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct RuleName {
+/// What finds a rule again in later configurations.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct RuleIdentity {
+    /// Hash of the route's kind and name.
     route: u64,
-    rule: u64,
+    /// Hash of the rule's name, or of its position if it has none.
+    name: u64,
+    /// Whether a request may have reached the rule by more than its host, method and path.
+    is_conditional: bool,
 }
 
-/// The rules of a configuration, sorted by their names.
-#[derive(Debug, Default)]
-pub(crate) struct RulesByName(Vec<(RuleName, RuleId)>);
+/// Each rule with the hash of its route and with one of its ports, sorted by that hash.
+#[derive(Debug)]
+pub(crate) struct RulesByRoute(Vec<(u64, PortId, RuleId)>);
 
-/// The rule, the method and the normalized path of a request that the policies have admitted.
+/// The rule, the host, the method and the normalized path of a request that the policies have admitted.
 #[derive(Debug, Default)]
 pub(crate) struct AdmittedRequest {
-    rule: RuleName,
-    /// The method, followed by the path. Empty until the request is admitted.
+    rule: RuleIdentity,
+    /// The host, the method and the path. Empty until the request is admitted.
     text: Vec<u8>,
+    host_len: usize,
     method_len: usize,
 }
 
 /// The kind of policy that denies an open request.
 enum Denial {
     Access(PolicyRef),
-    /// An AuthPolicy that the request has never passed.
+    /// An AuthPolicy that an anonymous request would not pass.
     Auth,
 }
 
-impl RuleName {
-    pub(crate) fn of(rule: RuleView<'_>) -> Self {
-        Self { route: hash((rule.route(), rule.is_grpc())), rule: hash(rule.name()) }
+impl RuleIdentity {
+    /// [`RulesByRoute::new`] adds the conditions of the rule's matches.
+    pub(crate) fn of(rule: RuleView<'_>, filters: Option<&FilterPlan>) -> Self {
+        Self {
+            route: hash((rule.route(), rule.is_grpc())),
+            name: hash(rule.name()),
+            is_conditional: filters.is_some_and(|it| it.options.visibility == Visibility::Named),
+        }
     }
 }
 
@@ -73,26 +85,25 @@ fn hash(value: impl Hash) -> u64 {
     hasher.finish()
 }
 
-impl RulesByName {
-    pub(crate) fn new(plans: &[RulePlan]) -> Self {
-        let mut rules: Vec<_> = plans.iter().map(|plan| plan.name).zip((0..).map(RuleId)).collect();
-        rules.sort_unstable_by_key(|(name, _)| *name);
+impl RulesByRoute {
+    /// Lists the rules, and marks those of `plans` that match on headers or query parameters.
+    pub(crate) fn new(config: &CompiledConfig, plans: &mut [RulePlan]) -> Self {
+        let mut rules = Vec::new();
+        for row in config.route_rows() {
+            let identity = &mut plans[row.rule.0 as usize].identity;
+            identity.is_conditional |= !row.headers.is_empty() || !row.params.is_empty();
+            rules.push((identity.route, row.port, row.rule));
+        }
+
+        rules.sort_unstable_by_key(|(route, port, rule)| (*route, port.0, rule.0));
+        rules.dedup();
         Self(rules)
     }
 
-    /// The rule called `name`, or all rules of its route if it has been renamed or removed.
-    fn successors(&self, name: RuleName) -> impl Iterator<Item = RuleId> {
-        let between = |first: RuleName, last: RuleName| {
-            let start = self.0.partition_point(|(other, _)| *other < first);
-            let end = self.0.partition_point(|(other, _)| *other <= last);
-            &self.0[start..end]
-        };
-
-        let rules = match between(name, name) {
-            [] => between(RuleName { rule: 0, ..name }, RuleName { rule: u64::MAX, ..name }),
-            same => same,
-        };
-        rules.iter().map(|(_, rule)| *rule)
+    fn of(&self, route: u64, port: PortId) -> Vec<RuleId> {
+        let start = self.0.partition_point(|(other, ..)| *other < route);
+        let rules = self.0[start..].iter().take_while(|(other, ..)| *other == route);
+        rules.filter(|(_, other, _)| *other == port).map(|(.., rule)| *rule).collect()
     }
 }
 
@@ -100,16 +111,20 @@ impl AdmittedRequest {
     /// Keeps what later policies need of a request. A sidecar has none for its outbound requests.
     #[inline]
     pub(crate) fn keep(&mut self, served: &ActiveConfig, routed: &Routed<'_>) {
-        if routed.incoming.peer.direction == Some(Direction::Outbound) {
-            return;
-        }
-        let route::Request { method, path, .. } = routed.query;
+        let route::Request { host, method, path, .. } = routed.query;
+        let host = match routed.incoming.peer.direction {
+            Some(Direction::Outbound) => return,
+            Some(Direction::Inbound) => b"",
+            None => host,
+        };
 
-        self.rule = served.rule_plans[routed.rule.0 as usize].name;
+        self.rule = served.rule_plans[routed.rule.0 as usize].identity;
+        self.host_len = host.len();
         self.method_len = method.len();
 
         self.text.clear();
-        self.text.reserve(MIN_TEXT_BYTES.max(method.len() + path.len()));
+        self.text.reserve(MIN_TEXT_BYTES.max(host.len() + method.len() + path.len()));
+        self.text.extend_from_slice(host);
         self.text.extend_from_slice(method);
         self.text.extend_from_slice(path);
     }
@@ -122,10 +137,10 @@ impl AdmittedRequest {
         }
     }
 
-    /// Policies see only the method and the path, so the other parts stay empty.
     fn request(&self) -> Option<route::Request<'_>> {
-        let (method, path) = self.text.split_at_checked(self.method_len)?;
-        (!method.is_empty()).then_some(route::Request { host: b"", path, query: b"", method })
+        let (host, rest) = self.text.split_at_checked(self.host_len)?;
+        let (method, path) = rest.split_at_checked(self.method_len)?;
+        (!method.is_empty()).then_some(route::Request { host, path, query: b"", method })
     }
 }
 
@@ -142,18 +157,42 @@ impl ActiveConfig {
             return None;
         }
 
-        // The routes of a sidecar's inbound ports all have one name, and match only paths.
-        if exchange.peer.direction.is_some() {
-            let port = self.ports.get(usize::from(exchange.peer.listener)).copied().flatten()?;
-            let rule = route::find(&self.config, port, &request, &()).ok()?;
-            return self.denial_by(rule, exchange, &request);
-        }
+        let port = self.ports.get(usize::from(exchange.peer.listener)).copied().flatten()?;
+        let rules = match exchange.peer.direction {
+            // The routes of a sidecar's inbound ports all have one name, and match only paths.
+            Some(_) => vec![route::find(&self.config, port, &request, &()).ok()?],
+            None => self.successors(exchange.admitted.rule, port, &request),
+        };
 
         // A change of routes must end nothing, so each rule that may be the request's has to deny it.
-        let rules = self.rules_by_name.successors(exchange.admitted.rule);
         let denials: Option<Vec<_>> =
-            rules.map(|rule| self.denial_by(rule, exchange, &request)).collect();
+            rules.into_iter().map(|rule| self.denial_by(rule, exchange, &request)).collect();
         denials?.pop()
+    }
+
+    /// The rules of the route of `old` that may now be those of a request: the one that matches it, or
+    /// else those of the same name, or else all. Headers and the query are not kept.
+    fn successors(
+        &self,
+        old: RuleIdentity,
+        port: PortId,
+        request: &route::Request<'_>,
+    ) -> Vec<RuleId> {
+        let identity = |rule: RuleId| self.rule_plans[rule.0 as usize].identity;
+
+        let is_of_route = |rule| identity(rule).route == old.route;
+        if !old.is_conditional
+            && let Some(found) =
+                route::find_among(&self.config, &self.patterns, port, request, &(), &is_of_route)
+        {
+            return vec![found.rule];
+        }
+
+        let mut rules = self.rules_by_route.of(old.route, port);
+        if rules.iter().any(|rule| identity(*rule).name == old.name) {
+            rules.retain(|rule| identity(*rule).name == old.name);
+        }
+        rules
     }
 
     fn denial_by(
@@ -165,7 +204,8 @@ impl ActiveConfig {
         let plan = self.rule_plans[rule.0 as usize].filters.as_ref()?;
 
         let needs_auth = plan.auth.policies.iter().any(|it| !it.config.is_optional);
-        if needs_auth && exchange.routing.auth.is_none() {
+        if needs_auth && !exchange.identity().is_authenticated() && !exchange.is_exempt_preflight()
+        {
             return Some(Denial::Auth);
         }
 

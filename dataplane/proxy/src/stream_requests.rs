@@ -155,10 +155,13 @@ impl HttpProxy {
     pub(crate) fn resume_request_bodies<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         while let Some(id) = self.h2.resumed.pop() {
             let Some(exchange) = self.exchanges.get(id) else { continue };
-            if exchange.is_waiting() || exchange.request.is_complete {
+            if exchange.response.is_early && exchange.request.is_complete {
                 if !early_response::is_uploading(self, id) {
                     early_response::end_upload(self, cx, id);
                 }
+                continue;
+            }
+            if exchange.is_waiting() || exchange.request.is_complete {
                 continue;
             }
             if exchange.attempt.upstream.is_none() {

@@ -24,9 +24,9 @@ const MAX_INTERVAL: Nanos = Nanos(32 * Nanos::MILLISECOND.0);
 /// Maximum connections that wait for their ClientHello on a node's shard, which also has other work. A
 /// further connection evicts the oldest.
 const MAX_AWAITED: usize = 1_024;
-/// The same in a sidecar or a mesh gateway with enough descriptors. In a burst, the calling sidecar
-/// opens connections much faster than it sends their ClientHellos.
-const MAX_AWAITED_IN_MESH: usize = 32_768;
+/// The same in a sidecar or a mesh gateway with enough descriptors. In a burst, a sidecar of release
+/// 0.5.0 opens connections much faster than it sends their ClientHellos.
+const MAX_AWAITED_IN_MESH: usize = 4_096;
 
 /// An accepted connection, with the addresses that override the socket's own.
 pub(super) type Arrival = (Socket, Listener, Option<Box<ForwardedAddresses>>);
@@ -54,9 +54,8 @@ impl Dispatcher {
         let is_mesh =
             listeners.iter().any(|(_, it)| matches!(it, Some(ListenerRole::Dispatcher(_))));
 
-        // Each relay takes two descriptors, so no more of them could be served.
-        let max_relays = if is_mesh { host_info::descriptors::limit() as usize / 2 } else { 0 };
-        self.max_awaited = max_relays.clamp(MAX_AWAITED, MAX_AWAITED_IN_MESH);
+        let descriptors = if is_mesh { host_info::descriptors::limit() as usize / 4 } else { 0 };
+        self.max_awaited = descriptors.clamp(MAX_AWAITED, MAX_AWAITED_IN_MESH);
         self.listeners = listeners;
     }
 

@@ -96,12 +96,14 @@ impl MeshInbox {
 
     /// Sets how long the mesh gateway's connections may stay after an upgrade.
     pub(crate) fn keep_streams(&self, timeout: Nanos) {
-        self.gateway.iter().for_each(|gateway| gateway.handle.upgrade.keep_streams(timeout));
+        let Some(gateway) = &self.gateway else { return };
+        gateway.handle.upgrade.keep_streams(timeout);
     }
 
     /// Makes the mesh gateway drain or stop, at the same time as the node's shards.
     pub(crate) fn order(&self, state: RunState) {
-        self.gateway.iter().for_each(|gateway| gateway.handle.order(state, &gateway.waker));
+        let Some(gateway) = &self.gateway else { return };
+        gateway.handle.order(state, &gateway.waker);
     }
 
     /// Waits until the mesh gateway has drained.

@@ -97,7 +97,6 @@ impl RunningNode {
             client.respond(&upgraded);
         }
         self.kubernetes.iter().for_each(Controller::close);
-        self.mesh.close();
         self.limits.close();
         self.replication.close();
         self.jobs.close();
@@ -107,6 +106,8 @@ impl RunningNode {
             eviction_state::save_to(path, &self.shards.handles);
         }
         self.journal.take().into_iter().for_each(Journal::close);
+        // Last, since its drain may outlast the timeout of a service manager.
+        self.mesh.close();
         outcome
     }
 

@@ -9,12 +9,14 @@ use rustix::process::Signal;
 use support::commands::{apply, must};
 use support::http_client::HttpClient;
 use support::http_node::Folder;
+use support::http_server::Upstream;
+use support::peer::free_address;
 use support::sidecar::{LIMIT, Sidecar, instances};
 use support::{Node, eventually};
 
 use super::echo_streams::{EchoStream, Kind, Program};
 use super::upgrade::upgrade;
-use super::{await_revision, await_status, cluster};
+use super::{await_revision, await_status, cluster, echo_tunnel, echoes};
 
 const UPSTREAMS: &str = "--upstream 0=api:80 --upstream 0=api:81 --upstream 0=api:82";
 const EXPORT: &str =
@@ -145,14 +147,14 @@ fn each_change_applies_to_each_open_connection() {
     let Clusters { east, west, exports, .. } = &mesh;
 
     let mut streams = mesh.open("first");
-    apply(west.admin, &routes("{matches: [{path: {value: /new}}]},"));
-    await_status(west.http[0], "/new", 500);
-    streams.expect("a new rule", &[]);
-
-    let allows_streams = "rules: [{paths: [/echo, /tunnel, /test.Echo]}]";
+    let allows_streams = "rules: [{paths: [/echo, /tunnel, /test.Echo, /new]}]";
     apply(west.admin, &document("AccessPolicy", &format!("{ROUTE_TARGETS}, {allows_streams}")));
     await_status(west.http[0], "/", 403);
     streams.expect("a policy for other paths", &[]);
+
+    apply(west.admin, &routes("{matches: [{path: {value: /new}}]},"));
+    await_status(west.http[0], "/new", 500);
+    streams.expect("a new rule", &[]);
 
     apply(west.admin, &document("AccessPolicy", ROUTE_TARGETS));
     streams.expect("the gateway's policy", &[Caller::RemoteGateway]);
@@ -165,11 +167,14 @@ fn each_change_applies_to_each_open_connection() {
     must(east.admin, &["delete", "accesspolicy", "default"]);
 
     let mut streams = mesh.open("first");
+    mesh.await_remote_status(200);
     must(east.admin, &["delete", "serviceexport", "api"]);
     streams.expect("a removed export", REMOTE);
+    mesh.await_remote_status(503);
     apply(east.admin, EXPORT);
 
     let mut streams = mesh.open("first");
+    mesh.await_remote_status(200); // leaves idle connections in the pools
     must(east.admin, &["delete", "remotecluster", "west"]);
     streams.expect("the callee's removed trust", REMOTE);
     mesh.await_remote_status(502);
@@ -272,4 +277,70 @@ fn an_upgrade_of_the_mesh_gateway_ends_no_stream_and_no_request() {
         post();
         mesh.east.try_wait().is_some()
     });
+}
+
+/// A gateway with the listeners `public` for the host `api` and `internal` for all others, and a route
+/// on both. `first_rule` are the further fields of its rule for `/tunnel`.
+fn two_listeners(port: u16, backend: SocketAddr, first_rule: &str) -> String {
+    let head = "apiVersion: gateway.networking.k8s.io/v1\nmetadata: {name: default}";
+    let backends = format!("backendRefs: [{{url: 'http://{backend}'}}]");
+    format!(
+        "{head}\nkind: Gateway\nspec: {{gatewayClassName: corelane, listeners: [\
+         {{name: public, port: {port}, protocol: HTTP, hostname: api}}, \
+         {{name: internal, port: {port}, protocol: HTTP}}]}}\n---\n\
+         {head}\nkind: HTTPRoute\nspec: {{parentRefs: [{{name: default}}], rules: [\
+         {{{first_rule} matches: [{{path: {{value: /tunnel}}}}], {backends}}}, {{{backends}}}]}}\n"
+    )
+}
+
+#[test]
+#[ignore = "ci: slow"]
+fn a_gateway_judges_streams_by_their_listener_rule_and_credentials() {
+    let dir = Folder::new();
+    let node = cluster(&dir, "home", &[]);
+    let program = Upstream::with(([127, 0, 0, 1], 0).into(), echo_tunnel);
+    let gateway = free_address();
+    apply(node.admin, &two_listeners(gateway.port(), program.addr, ""));
+    await_status(gateway, "/bytes/1", 200);
+
+    let open = |headers: &str| {
+        let mut client = HttpClient::connect(gateway);
+        eventually("a tunnel opens", LIMIT, || {
+            let upgrade = "Connection: Upgrade\r\nUpgrade: websocket";
+            client.send(format!("GET /tunnel HTTP/1.1\r\n{headers}\r\n{upgrade}\r\n\r\n"));
+            client.response().status == 101
+        });
+        client
+    };
+    let await_end = |mut tunnel| eventually("the tunnel ends", LIMIT, || !echoes(&mut tunnel));
+
+    let public = open("Host: api");
+    let mut internal = open("Host: other");
+    let listener = "targetRefs: [{kind: Gateway, name: default, sectionName: public}]";
+    apply(node.admin, &document("AccessPolicy", listener));
+    await_end(public);
+    assert!(echoes(&mut internal));
+
+    let rule = "targetRefs: [{kind: HTTPRoute, name: default, sectionName: ws}]";
+    let named = two_listeners(gateway.port(), program.addr, "name: ws,");
+    apply(node.admin, &[named, document("AccessPolicy", rule)].join("---\n"));
+    await_end(internal);
+
+    let keys = |key: &str, is_optional: bool| {
+        let secret = format!(
+            "apiVersion: v1\nkind: Secret\nmetadata: {{name: keys}}\nstringData: {{ann: {key}}}\n"
+        );
+        let method = "apiKey: {secretRef: {name: keys}, header: X-Key}";
+        let policy = document("AuthPolicy", &format!("{rule}, {method}, optional: {is_optional}"));
+        apply(node.admin, &[secret, policy].join("---\n"));
+    };
+    keys("the-first-key-of-ann", true);
+    must(node.admin, &["delete", "accesspolicy", "default"]);
+    let anonymous = open("Host: other");
+    let mut with_revoked_key = open("Host: other\r\nX-Key: the-first-key-of-ann");
+
+    keys("the-second-key-of-ann", false);
+    await_end(anonymous);
+    await_status(gateway, "/tunnel", 401);
+    assert!(echoes(&mut with_revoked_key));
 }

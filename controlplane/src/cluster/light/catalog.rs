@@ -144,8 +144,12 @@ impl Catalog {
             let busy = service.instances.values().flat_map(|it| it.busy_ports.iter().copied());
             let busy: BTreeSet<_> = busy.filter(|port| !ports.contains(port)).collect();
 
-            exports.extend((!ports.is_empty()).then(|| (name.clone(), ports)));
-            busy_exports.extend((!busy.is_empty()).then(|| (name.clone(), busy)));
+            if !ports.is_empty() {
+                exports.insert(name.clone(), ports);
+            }
+            if !busy.is_empty() {
+                busy_exports.insert(name.clone(), busy);
+            }
         }
 
         let gateways = self.mesh.services.get(&MemberName::gateway());

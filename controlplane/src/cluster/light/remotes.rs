@@ -108,7 +108,10 @@ impl LightServer {
             let removed: Vec<_> = removed.map(|name| (name.clone(), None)).collect();
             let polls = remotes.iter_mut().map(async |(name, remote)| {
                 catalog.add_reported_nodes(name, &remote.client);
-                let view = remote.poll(name, known.get(name)).await?;
+                let mut view = remote.poll(name, known.get(name)).await?;
+                if self.member.has_member_below(crate::cluster::features::BUSY_PORTS) {
+                    view.busy_exports.clear();
+                }
                 (known.get(name) != Some(&view)).then(|| (name.clone(), Some(view)))
             });
             for (name, view) in join_all(polls).await.into_iter().flatten().chain(removed) {

@@ -75,7 +75,6 @@ impl Session<'_> {
     async fn register(&self, instance: &mut Instance) -> Result<bool, LightError> {
         if !(1..=MAX_PORTS).contains(&instance.ports.len())
             || instance.ports.contains_key(&0)
-            || instance.busy_ports.len() > MAX_PORTS
             || instance.address.port() == 0
         {
             let text = format!("an instance needs 1 to {MAX_PORTS} ports, none of which is 0");
@@ -99,7 +98,8 @@ impl Session<'_> {
         if drops_zone {
             instance.zone.clear();
         }
-        if self.server.member.has_member_below(BUSY_PORTS) {
+        if instance.busy_ports.len() > MAX_PORTS || self.server.member.has_member_below(BUSY_PORTS)
+        {
             instance.busy_ports.clear();
         }
         let is_new =

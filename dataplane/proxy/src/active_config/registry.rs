@@ -41,7 +41,7 @@ use crate::policy::limit_headers::{self, QuotaWindow};
 use crate::policy::limit_plan::LimitPlan;
 use crate::policy::named_siblings::NamedSiblings;
 use crate::policy::rule_plan::RulePlan;
-use crate::revocation::RulesByName;
+use crate::revocation::RulesByRoute;
 
 /// Assigns a slot (node-wide number) to each endpoint in use. Owned by the control thread.
 ///
@@ -321,7 +321,8 @@ impl EndpointRegistry {
         let key_tables = self.key_tables(&config, &members, &endpoints);
         let places = places_by_slot(&endpoints);
         let patterns = Patterns::of(&config).map_err(|reason| reason.to_string())?;
-        let rule_plans = rule_plans(&config, inputs, (&members, &endpoints), &mut path_errors);
+        let mut rule_plans = rule_plans(&config, inputs, (&members, &endpoints), &mut path_errors);
+        let rules_by_route = RulesByRoute::new(&config, &mut rule_plans);
         let mut filters = rule_plans.iter().filter_map(|plan| plan.filters.as_ref());
         let has_caches = filters.clone().any(|it| it.has_cache);
         let has_guards = filters.clone().any(|it| it.may_refuse)
@@ -359,7 +360,7 @@ impl EndpointRegistry {
             key_tables,
             breakers,
             places,
-            rules_by_name: RulesByName::new(if has_access_policies { &rule_plans } else { &[] }),
+            rules_by_route,
             rule_plans,
             has_access_policies,
             has_guards,

@@ -107,8 +107,7 @@ impl Attempts<'_> {
         if !exchange.attempt.replay.is_kept() || exchange.is_health_check() {
             return false;
         }
-        if matches!(reason, RetryReason::ConnectionLost { .. }) && exchange.is_repeated_by_caller()
-        {
+        if matches!(reason, RetryReason::ConnectionLost { .. }) && exchange.has_proxy_as_caller() {
             return false;
         }
         exchange.deadlines.last_progress = self.now;

@@ -45,7 +45,9 @@ impl Handshakes {
         target: &Target,
         waited: Nanos,
     ) -> Option<Nanos> {
-        self.0.get(target.slot as usize).filter(|open| **open >= MAX_OPEN)?;
+        if self.0.get(target.slot as usize).is_none_or(|open| *open < MAX_OPEN) {
+            return None;
+        }
 
         // Behind an endpoint that has vanished, each group of connections would wait for another timeout.
         let is_failing = served.find(target)?.shared.health.failures() > 0;

@@ -262,7 +262,8 @@ impl HttpProxy {
         // The next sidecar may still be busy with a body that has left this one.
         let is_early = !exchange.request.is_complete
             || backend.out.pending() > 0
-            || backend.response.persistence == Persistence::KeepAlive(Nanos(0));
+            || backend.target.is_mesh
+                && backend.response.persistence == Persistence::KeepAlive(Nanos(0));
         if is_early
             && !has_surplus
             && backend.takes_more()

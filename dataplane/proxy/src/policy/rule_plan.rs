@@ -17,7 +17,7 @@ use crate::auth::RuleAuth;
 use crate::backend::target::Target;
 use crate::exchange::RuleTimeouts;
 use crate::filter::FilterPlan;
-use crate::revocation::RuleName;
+use crate::revocation::RuleIdentity;
 
 /// A rule's precomputed backend or endpoint, which lets its requests skip backend selection.
 #[derive(Clone, Copy, Debug)]
@@ -32,7 +32,7 @@ pub(crate) enum PreselectedBackend {
 /// The precomputed data of one rule.
 #[derive(Debug)]
 pub(crate) struct RulePlan {
-    pub(crate) name: RuleName,
+    pub(crate) identity: RuleIdentity,
     /// The fast path to the rule's destination. `None` if limits, filters or policies must be
     /// evaluated.
     pub(crate) shortcut: Option<PreselectedBackend>,
@@ -53,7 +53,7 @@ impl RulePlan {
         filters: Option<Arc<FilterPlan>>,
     ) -> Self {
         Self {
-            name: RuleName::of(rule),
+            identity: RuleIdentity::of(rule, filters.as_deref()),
             shortcut: None,
             only: None,
             timeouts: RuleTimeouts::new(rule.timeouts(), response_timeout),
