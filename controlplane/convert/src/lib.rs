@@ -55,7 +55,9 @@ pub struct ConvertOptions {
     #[arg(value_enum)]
     server: Server,
     /// A whole configuration, or the file of one site; - for standard input. Included files are read, too.
-    file: PathBuf,
+    /// `ratelimit` takes several files, and merges those of one domain.
+    #[arg(value_name = "FILE", required = true)]
+    files: Vec<PathBuf>,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -89,24 +91,28 @@ pub enum ConvertError {
     /// The file defines no site.
     #[error("{}: there is no site to convert", .0.display())]
     NoSite(PathBuf),
-    /// Envoy's rate limit service would reject the file, or it has no limit.
-    #[error("{}: {}", .0.display(), .1)]
-    Ratelimit(PathBuf, RatelimitError),
+    /// Several files are given for a server that has one main file.
+    #[error("nginx and caddy take one file, which may include others")]
+    SeveralFiles,
+    /// Envoy's rate limit service would reject a file, or there is no limit.
+    #[error(transparent)]
+    Ratelimit(#[from] RatelimitError),
 }
 
 /// Converts a file, and prints everything that was not converted to standard error.
 ///
 /// # Errors
 /// If the file is invalid or has no site.
-pub fn run(ConvertOptions { server, file }: &ConvertOptions) -> Result<Conversion, ConvertError> {
-    let text =
-        includes::read(file).map_err(|reason| ConvertError::Unreadable(file.clone(), reason))?;
+pub fn run(ConvertOptions { server, files }: &ConvertOptions) -> Result<Conversion, ConvertError> {
+    let convert = match server {
+        Server::Nginx => nginx::convert,
+        Server::Caddy => caddy::convert,
+        Server::Ratelimit => return ratelimit::run(files),
+    };
+    let [file] = &files[..] else { return Err(ConvertError::SeveralFiles) };
+
     let report = Report::default();
-    let mut converted = match server {
-        Server::Nginx => nginx::convert(file, &text, &report),
-        Server::Caddy => caddy::convert(file, &text, &report),
-        Server::Ratelimit => return ratelimit::run(file, &text),
-    }?;
+    let mut converted = convert(file, &read(file)?, &report)?;
     converted.settle_trust(&report);
     converted.report_loops(&report);
     let (notes, errors) = (report.notes.take(), report.errors.take());
@@ -117,6 +123,10 @@ pub fn run(ConvertOptions { server, file }: &ConvertOptions) -> Result<Conversio
         return Err(ConvertError::NoSite(file.clone()));
     }
     Ok(Conversion { documents: documents::write(converted), unconverted: errors.len() })
+}
+
+fn read(file: &Path) -> Result<String, ConvertError> {
+    includes::read(file).map_err(|reason| ConvertError::Unreadable(file.into(), reason))
 }
 
 fn absolute(dir: &Path, path: &str) -> String {

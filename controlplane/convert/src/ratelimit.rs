@@ -5,7 +5,7 @@
 //! covers `unlimited`, and descriptors without a `rate_limit`.
 
 use std::collections::HashSet;
-use std::path::Path;
+use std::path::PathBuf;
 
 use serde_json::Value;
 
@@ -15,6 +15,10 @@ use crate::{Conversion, ConvertError};
 const MAX_NAME_BYTES: usize = 63;
 /// The highest `rate` of a limit.
 const MAX_RATE: u64 = 4_294_967_294;
+/// The rate from which a limit may be a budget that each request charges with many hits.
+const MIN_BUDGET: u64 = 100;
+const OVERDRAFT_HINT: &str = "if Envoy charges a limit with hits_addend after the response, add \
+    `overdraft: true` to it; otherwise a charge that exceeds the remainder is not counted";
 /// Fields that only name the service's own metrics.
 const METRIC_FIELDS: [&str; 2] = ["detailed_metric", "value_to_metric"];
 /// The periods of the units. That service's months and years have fixed lengths.
@@ -37,7 +41,7 @@ pub enum RatelimitError {
     /// A field is missing or has a wrong value.
     #[error("{path}: expected {expected}")]
     Invalid {
-        /// The field's place in its document.
+        /// The file, and the field's place in its document.
         path: String,
         /// A description of the valid values.
         expected: &'static str,
@@ -49,6 +53,25 @@ pub enum RatelimitError {
 
 fn invalid(path: String, expected: &'static str) -> RatelimitError {
     RatelimitError::Invalid { path, expected }
+}
+
+/// An item of `descriptors`.
+struct Child<'a> {
+    /// The file and the item's place in it, with a dot at the end.
+    path: String,
+    descriptor: &'a Value,
+}
+
+/// The `descriptors` of the object at `path`.
+fn children_of<'a>(path: &str, parent: &'a Value) -> Result<Vec<Child<'a>>, RatelimitError> {
+    let child =
+        |(index, descriptor)| Child { path: format!("{path}descriptors[{index}]."), descriptor };
+
+    match &parent["descriptors"] {
+        Value::Null => Ok(Vec::new()),
+        Value::Array(children) => Ok(children.iter().enumerate().map(child).collect()),
+        _ => Err(invalid(format!("{path}descriptors"), "a list")),
+    }
 }
 
 /// One descriptor on the way from a domain to a limit.
@@ -76,17 +99,31 @@ struct Converter {
     unconverted: Vec<String>,
     /// Adjustments that still count as converted.
     notes: Vec<String>,
+    may_have_budget: bool,
 }
 
-/// Converts a file, and prints everything that was not converted to standard error.
-pub(super) fn run(file: &Path, text: &str) -> Result<Conversion, ConvertError> {
-    let mut converter = Converter::default();
-    let outcome = converter.convert_file(text);
-    for message in converter.notes.iter().chain(&converter.unconverted) {
-        eprintln!("{}: {message}", file.display());
+/// Converts the files, and prints everything that was not converted to standard error.
+pub(super) fn run(files: &[PathBuf]) -> Result<Conversion, ConvertError> {
+    let mut documents = Vec::new();
+    for file in files {
+        let path = format!("{}: ", file.display());
+        let parsed = ::documents::resources::text_documents(&crate::read(file)?);
+        if let Some(error) = parsed.errors.first() {
+            return Err(RatelimitError::Syntax(format!("{path}{error}")).into());
+        }
+        documents.extend(parsed.whole.into_iter().map(|document| (path.clone(), document)));
     }
 
-    outcome.map_err(|error| ConvertError::Ratelimit(file.into(), error))?;
+    let mut converter = Converter::default();
+    let outcome = converter.convert_documents(&documents);
+    for message in converter.notes.iter().chain(&converter.unconverted) {
+        eprintln!("{message}");
+    }
+    outcome?;
+
+    if converter.may_have_budget {
+        eprintln!("note: {OVERDRAFT_HINT}");
+    }
     Ok(Conversion {
         documents: converter.documents.join("---\n"),
         unconverted: converter.unconverted.len(),
@@ -94,41 +131,40 @@ pub(super) fn run(file: &Path, text: &str) -> Result<Conversion, ConvertError> {
 }
 
 impl Converter {
-    fn convert_file(&mut self, text: &str) -> Result<(), RatelimitError> {
-        let parsed = ::documents::resources::plain_documents(text);
-        if let Some(error) = parsed.errors.into_iter().next() {
-            return Err(RatelimitError::Syntax(error));
+    /// Converts documents, each after the name of its file. Those of one domain are merged, as with
+    /// that service's `MERGE_DOMAIN_CONFIG`.
+    fn convert_documents(&mut self, documents: &[(String, Value)]) -> Result<(), RatelimitError> {
+        let mut domains: Vec<(String, Vec<Child<'_>>)> = Vec::new();
+        for (path, document) in documents {
+            let name = scalar(&document["domain"], format!("{path}domain"))?;
+            let name =
+                name.ok_or_else(|| invalid(format!("{path}domain"), "the name of a domain"))?;
+            self.report_others(path, document, &["domain", "descriptors"]);
+
+            let children = children_of(path, document)?;
+            match domains.iter_mut().find(|(known, _)| *known == name) {
+                Some((_, earlier)) => earlier.extend(children),
+                None => domains.push((name, children)),
+            }
         }
 
-        for document in &parsed.whole {
-            let name = scalar(&document["domain"], "domain".into())?;
-            let name = name.ok_or_else(|| invalid("domain".into(), "the name of a domain"))?;
+        for (name, children) in domains {
             self.domain = Domain { name, ..Domain::default() };
-
-            self.report_others("", document, &["domain", "descriptors"]);
-            self.convert_children("", document)?;
+            self.convert_children(&children)?;
             self.write_policies();
         }
 
         if self.documents.is_empty() { Err(RatelimitError::NoLimit) } else { Ok(()) }
     }
 
-    /// Converts the `descriptors` of the object at `path`, which is empty or ends with a dot.
-    fn convert_children(&mut self, path: &str, parent: &Value) -> Result<(), RatelimitError> {
-        let children = match &parent["descriptors"] {
-            Value::Null => return Ok(()),
-            Value::Array(children) => children,
-            _ => return Err(invalid(format!("{path}descriptors"), "a list")),
-        };
-        let path_of = |index: usize| format!("{path}descriptors[{index}].");
-
+    fn convert_children(&mut self, children: &[Child<'_>]) -> Result<(), RatelimitError> {
         let mut pairs = Vec::new();
         let mut seen = HashSet::new();
-        for (index, child) in children.iter().enumerate() {
-            let key_path = format!("{}key", path_of(index));
-            let key = scalar(&child["key"], key_path.clone())?;
+        for Child { path, descriptor } in children {
+            let key_path = format!("{path}key");
+            let key = scalar(&descriptor["key"], key_path.clone())?;
             let key = key.ok_or_else(|| invalid(key_path.clone(), "a key"))?;
-            let value = scalar(&child["value"], format!("{}value", path_of(index)))?;
+            let value = scalar(&descriptor["value"], format!("{path}value"))?;
 
             if !seen.insert((key.clone(), value.clone())) {
                 return Err(invalid(key_path, "a key and value that no earlier descriptor has"));
@@ -136,11 +172,10 @@ impl Converter {
             pairs.push((key, value));
         }
 
-        for (index, (child, (key, value))) in children.iter().zip(&pairs).enumerate() {
+        for (Child { path, descriptor }, (key, value)) in children.iter().zip(&pairs) {
             if value.as_deref().is_some_and(is_wildcard) {
                 self.unconverted.push(format!(
-                    "{}value: a wildcard is not converted, nor are the descriptors below it",
-                    path_of(index)
+                    "{path}value: a wildcard is not converted, nor are the descriptors below it"
                 ));
                 continue;
             }
@@ -152,7 +187,7 @@ impl Converter {
                     .collect(),
             };
             self.entries.push(Entry { key: key.clone(), value: value.clone(), except });
-            self.convert_descriptor(&path_of(index), child)?;
+            self.convert_descriptor(path, descriptor)?;
             self.entries.pop();
         }
         Ok(())
@@ -168,7 +203,7 @@ impl Converter {
             if is_shadowed { shadowed.push(limit) } else { enforced.push(limit) }
         }
 
-        self.convert_children(path, descriptor)
+        self.convert_children(&children_of(path, descriptor)?)
     }
 
     /// The limit for the `rate_limit` of the current descriptor; `None` if it is unlimited.
@@ -186,7 +221,7 @@ impl Converter {
         };
         let rate = match &rate_limit["requests_per_unit"] {
             Value::Null => Some(0),
-            number => number.as_u64(),
+            number => number.as_str().and_then(|text| text.parse().ok()),
         };
         let rate =
             rate.ok_or_else(|| invalid(format!("{path}requests_per_unit"), "a whole number"))?;
@@ -194,6 +229,7 @@ impl Converter {
             self.notes.push(format!("{path}requests_per_unit: lowered to the maximum, {MAX_RATE}"));
         }
         let rate = rate.min(MAX_RATE);
+        self.may_have_budget |= rate >= MIN_BUDGET;
 
         let entry = |entry: &Entry| {
             map([
@@ -258,9 +294,9 @@ impl Converter {
     /// Reports the fields of the object at `path` that are set, and are not among `known`.
     fn report_others(&mut self, path: &str, object: &Value, known: &[&str]) {
         for (field, value) in object.as_object().into_iter().flatten() {
-            if !known.contains(&field.as_str())
-                && !matches!(value, Value::Null | Value::Bool(false))
-            {
+            let is_unset =
+                boolean(value) == Some(false) || value.as_array().is_some_and(Vec::is_empty);
+            if !known.contains(&field.as_str()) && !is_unset {
                 self.unconverted.push(format!("{path}{}: not converted", field.escape_debug()));
             }
         }
@@ -276,19 +312,25 @@ fn scalar(value: &Value, path: String) -> Result<Option<String>, RatelimitError>
     match value {
         Value::Null => Ok(None),
         Value::String(text) => Ok(Some(text.clone()).filter(|text| !text.is_empty())),
-        Value::Bool(value) => Ok(Some(value.to_string())),
-        // The spelling of other numbers is lost: 1.10 would become 1.1.
-        Value::Number(number) if !number.is_f64() => Ok(Some(number.to_string())),
         _ => Err(invalid(path, "a text; put it in quotes")),
     }
 }
 
-fn flag(object: &Value, path: &str, field: &str) -> Result<bool, RatelimitError> {
-    match object[field] {
-        Value::Null => Ok(false),
-        Value::Bool(is_set) => Ok(is_set),
-        _ => Err(invalid(format!("{path}{field}"), "true or false")),
+/// A boolean of YAML 1.1, which that service reads. A missing one is false.
+fn boolean(value: &Value) -> Option<bool> {
+    if value.is_null() {
+        return Some(false);
     }
+
+    match &*value.as_str()?.to_ascii_lowercase() {
+        "true" | "yes" | "y" | "on" => Some(true),
+        "false" | "no" | "n" | "off" => Some(false),
+        _ => None,
+    }
+}
+
+fn flag(object: &Value, path: &str, field: &str) -> Result<bool, RatelimitError> {
+    boolean(&object[field]).ok_or_else(|| invalid(format!("{path}{field}"), "true or false"))
 }
 
 /// Shortens `readable` to a valid name, which ends with the FNV-1a hash of `identity`.

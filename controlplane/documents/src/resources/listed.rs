@@ -212,7 +212,15 @@ pub struct PlainDocuments {
 
 /// Parses a text into JSON documents, flattening lists.
 pub fn plain_documents(text: &str) -> PlainDocuments {
-    let documents = super::yaml::documents(text);
+    plain(&super::yaml::documents(text))
+}
+
+/// Like [`plain_documents`], but booleans and numbers are strings with their spelling.
+pub fn text_documents(text: &str) -> PlainDocuments {
+    plain(&super::yaml::untyped_documents(text))
+}
+
+fn plain(documents: &super::yaml::Documents) -> PlainDocuments {
     let mut all = documents.whole.iter().chain(&documents.broken);
     let have_kinds = all.any(|document| document.get("kind").is_some());
     let errors = documents.errors.iter().map(|it| format!("line {}: {}", it.at.line, it.text));

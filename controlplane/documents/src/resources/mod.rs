@@ -53,7 +53,7 @@ pub(crate) use job_references::missing_references;
 pub use json_schema::{json_schema, json_schema_of};
 pub use kinds::{KINDS, find_kind, unknown_kind};
 pub use levels::has_identity_fields;
-pub use listed::{PlainDocuments, plain_documents};
+pub use listed::{PlainDocuments, plain_documents, text_documents};
 pub use namespaced::{is_namespace, set_default_namespace};
 pub use set::document::{Document, Key, SourceText, Stored};
 pub use set::document_set::DocumentSet;

@@ -28,6 +28,8 @@ const HEAD: [&str; 3] = ["apiVersion", "kind", "metadata"];
 /// ([`HEAD`]), which suggests a missing `---`.
 const MISSING_LINE: &str = "; two documents need a line with --- between them";
 
+const NULLS: [&str; 5] = ["", "~", "null", "Null", "NULL"];
+
 /// A YAML syntax error with its position.
 #[derive(Debug)]
 pub(crate) struct SyntaxError {
@@ -52,7 +54,15 @@ pub(crate) fn documents(text: &str) -> Documents {
 
 /// Parses all documents of a file segment that begins at `start`.
 pub(crate) fn documents_at(text: &str, start: Mark) -> Documents {
-    let mut reader = Reader::default();
+    read_all(text, start, Reader::default())
+}
+
+/// Like [`documents`], but booleans and numbers are texts.
+pub(crate) fn untyped_documents(text: &str) -> Documents {
+    read_all(text, Mark { line: 1, column: 1 }, Reader { is_untyped: true, ..Reader::default() })
+}
+
+fn read_all(text: &str, start: Mark, mut reader: Reader) -> Documents {
     for (part, own_start) in json::values(text) {
         let start = own_start.after(start);
         if let Some((at, text)) = json::mistake(part) {
@@ -109,6 +119,8 @@ struct Reader {
     root: Option<Node>,
     anchors: HashMap<usize, (Node, usize)>,
     nodes: usize,
+    /// Whether booleans and numbers stay texts.
+    is_untyped: bool,
 }
 
 /// A map or a list that is not closed yet.
@@ -135,6 +147,9 @@ impl Reader {
                 let size = 1 + text.len() / 64;
                 let value = match kind {
                     Some("str") => Value::Text(text.into_owned()),
+                    _ if self.is_untyped && !NULLS.contains(&&*text) => {
+                        Value::Text(text.into_owned())
+                    }
                     Some(_) => scalar(text.into_owned(), ScalarStyle::Plain),
                     None => scalar(text.into_owned(), style),
                 };
@@ -300,7 +315,7 @@ fn scalar(text: String, style: ScalarStyle) -> Value {
         return Value::Text(text);
     }
     match text.as_str() {
-        "" | "~" | "null" | "Null" | "NULL" => Value::Null,
+        null if NULLS.contains(&null) => Value::Null,
         "true" | "True" | "TRUE" => Value::Bool(true),
         "false" | "False" | "FALSE" => Value::Bool(false),
         number if is_number(number) => Value::Number(text),
