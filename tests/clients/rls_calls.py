@@ -10,8 +10,11 @@ OK, OVER_LIMIT = 1, 2
 
 
 def field(number: int, content: bytes) -> bytes:
-    assert len(content) < 128
-    return bytes([number << 3 | 2, len(content)]) + content
+    head, length = [number << 3 | 2], len(content)
+    while length > 127:
+        head.append(length & 127 | 128)
+        length >>= 7
+    return bytes([*head, length]) + content
 
 
 def descriptor(*values: str, hits: int | None = None) -> bytes:
@@ -68,10 +71,24 @@ def flood(channel: grpc.Channel) -> None:
     raise AssertionError("the buckets never ran out")
 
 
+def large_calls(channel: grpc.Channel) -> None:
+    """No size gets an error, after which Envoy would admit the request."""
+    long_key = descriptor("per-user", "k" * 100_000)
+    assert [codes(channel, long_key)[0] for _ in range(4)] == [OK, OK, OK, OVER_LIMIT]
+
+    # The domain, the key and the heads of the fields take 26 bytes. Together, the calls exceed a shard's memory.
+    largest = "x" * ((4 << 20) - 26)
+    for _ in range(10):
+        assert codes(channel, descriptor(largest)) == [OK, OK]
+    assert codes(channel, descriptor(largest + "x")) == [OVER_LIMIT]
+    assert codes(channel, descriptor(largest * 2)) == [OVER_LIMIT]
+
+    for too_many in descriptor() * 65, descriptor() * 40_000, field(2, field(1, b"") * 40_000):
+        assert codes(channel, too_many) == [OVER_LIMIT]
+
+
 def errors(channel: grpc.Channel) -> None:
     assert error_of(channel, METHOD, b"\x12\x7f") == grpc.StatusCode.INTERNAL
-    assert error_of(channel, METHOD, descriptor("log") * 65) == grpc.StatusCode.INTERNAL
-    assert error_of(channel, METHOD, bytes(1 << 20)) == grpc.StatusCode.RESOURCE_EXHAUSTED
     assert error_of(channel, METHOD.replace("v3", "v2"), b"") == grpc.StatusCode.UNIMPLEMENTED
     health = "/grpc.health.v1.Health/Check"
     for service in b"", b"\n\x2benvoy.service.ratelimit.v3.RateLimitService":
@@ -81,6 +98,7 @@ def errors(channel: grpc.Channel) -> None:
 
 with grpc.insecure_channel(sys.argv[1], [("grpc.enable_http_proxy", 0)]) as connection:
     errors(connection)
+    large_calls(connection)
     limits(connection)
     budget(connection)
     flood(connection)

@@ -77,7 +77,7 @@ causes! {
     Limited 429 "limited": "The request exceeds a rate limit. Retry-After has the number of seconds to wait.";
     NoBucket 503 "no_bucket": "The rate limiter has no free bucket.";
     RlsMethod 404 "rls_method": "This port serves only gRPC calls of envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit.";
-    RlsMessage 400 "rls_message": "The call does not have one uncompressed RateLimitRequest with at most 64 descriptors.";
+    RlsMessage 400 "rls_message": "The call does not have one uncompressed RateLimitRequest.";
     NoBackend 500 "no_backend": "The route names no existing Service, or all its backends have the weight 0.";
     PathNotAllowed 500 "path_not_allowed": "The route names a file or a socket that the node does not allow. The log has the reason.";
     NoFilter 500 "no_filter": "The route names a filter that does not exist or is invalid.";

@@ -90,9 +90,13 @@ descriptors:
   - {key: user, value: 'u:5'}
 ";
 
-fn convert_ratelimit(dir: &Folder, text: &str) -> std::process::Output {
+fn convert_ratelimit(dir: &Folder, texts: &[&str]) -> std::process::Output {
     let mut command = Command::new(support::node::binary());
-    command.args(["convert", "ratelimit"]).arg(dir.write("domain.yaml", text));
+    command.args(["convert", "ratelimit"]);
+    for (index, text) in texts.iter().enumerate() {
+        command.arg(dir.write(&format!("{index}.yaml"), text));
+    }
+
     tools::run(&mut command, Duration::from_secs(60))
 }
 
@@ -101,7 +105,7 @@ fn convert_ratelimit(dir: &Folder, text: &str) -> std::process::Output {
 fn envoy_keeps_its_configuration_with_a_converted_file() {
     let backend = Upstream::start();
     let dir = Folder::new();
-    let converted = convert_ratelimit(&dir, DOMAIN_FILE);
+    let converted = convert_ratelimit(&dir, &[DOMAIN_FILE]);
     assert!(converted.status.success() && converted.stderr.is_empty(), "{converted:?}");
 
     let file = dir.write("a.yaml", &String::from_utf8_lossy(&converted.stdout));
@@ -119,12 +123,32 @@ fn envoy_keeps_its_configuration_with_a_converted_file() {
 fn the_converter_reports_what_it_leaves_out() {
     let more = "- {key: path, value: '/a*'}\n\
         - {key: plan, rate_limit: {unit: hour, requests_per_unit: 1, replaces: [{name: a}]}}\n";
-    let converted = convert_ratelimit(&Folder::new(), &format!("{DOMAIN_FILE}{more}"));
+    let converted = convert_ratelimit(&Folder::new(), &[&format!("{DOMAIN_FILE}{more}")]);
     let errors = String::from_utf8_lossy(&converted.stderr);
 
     assert!(!converted.status.success() && !converted.stdout.is_empty());
     assert!(errors.contains("descriptors[1].value: a wildcard"), "{errors}");
     assert!(errors.contains("descriptors[2].rate_limit.replaces: not converted"), "{errors}");
+}
+
+#[test]
+fn the_converter_merges_a_domain_and_reads_scalars_as_that_service() {
+    let first = "domain: a\ndescriptors:\n\
+        - {key: k, rate_limit: {unit: day, requests_per_unit: 1000, replaces: []}}\n";
+    let second = "domain: a\ndescriptors:\n- {key: k, value: True}\n\
+        - {key: k, value: 1.10, rate_limit: {unit: day, requests_per_unit: 1}, shadow_mode: yes}\n";
+    let converted = convert_ratelimit(&Folder::new(), &[first, second]);
+    let documents = String::from_utf8_lossy(&converted.stdout);
+
+    assert!(converted.status.success(), "{converted:?}");
+    assert_eq!(documents.matches("kind: RateLimitPolicy").count(), 2, "{documents}");
+    assert!(documents.contains("except: ['True', '1.10']"), "{documents}");
+    assert!(documents.contains("dryRun: true"), "{documents}");
+    assert!(String::from_utf8_lossy(&converted.stderr).contains("overdraft"));
+
+    let repeated = convert_ratelimit(&Folder::new(), &[first, first]);
+    let errors = String::from_utf8_lossy(&repeated.stderr);
+    assert!(errors.contains("1.yaml: descriptors[0].key: expected"), "{errors}");
 }
 
 fn calls_of_grpcio(driver: &str) {

@@ -189,7 +189,7 @@ pub(super) struct Routing {
     /// The exchange of the mirrored request, while it collects the request body.
     pub(super) mirror: Option<ExchangeId>,
     /// The state of a call to Envoy's rate limit service API (`--rls`) while it waits for a limit
-    /// check.
+    /// check, or for the rest of a large body.
     pub(super) rls_call: Option<Box<RlsCall>>,
 }
 
@@ -349,6 +349,7 @@ impl Exchange {
         buffers.put(&mut self.request.early_body.trailers);
         self.request.early_body.spooled = None;
         (self.routing.filters, self.routing.invalidation) = (None, None);
+        self.routing.rls_call = None;
         self.holdings.release();
     }
 

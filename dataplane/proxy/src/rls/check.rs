@@ -8,6 +8,7 @@ use limit::{BucketName, Limiter, RemoteCheck, Tokens};
 use routing::config::LimitView;
 
 use super::matching::Matched;
+use super::memory::Share;
 use super::messages::{
     Descriptor, DescriptorStatus, Duration, Header, OK, OVER_LIMIT, RateLimit, RateLimitRequest,
     RateLimitResponse,
@@ -24,8 +25,10 @@ const LOG_TARGET: &str = "dataplane::proxy::rls";
 /// A `ShouldRateLimit` call, with the statuses of the descriptors that have been checked.
 #[derive(Debug)]
 pub(crate) struct RlsCall {
-    request: RateLimitRequest,
+    pub(super) request: RateLimitRequest,
     response: RateLimitResponse,
+    /// Set for a large call that has not been discarded.
+    pub(super) memory: Option<Share>,
 }
 
 /// The limits of a shard, as one `--rls` call uses them.
@@ -49,9 +52,20 @@ enum Check {
 }
 
 impl RlsCall {
-    pub(super) fn new(request: RateLimitRequest) -> Box<Self> {
+    /// A call whose request has yet to be decoded.
+    pub(super) fn new() -> Box<Self> {
         let response = RateLimitResponse { overall_code: OK, ..RateLimitResponse::default() };
-        Box::new(Self { request, response })
+        Box::new(Self { request: RateLimitRequest::default(), response, memory: None })
+    }
+
+    /// Rejects a call that is too large, whose descriptors stay unknown.
+    pub(super) fn reject(&mut self) {
+        self.response.overall_code = OVER_LIMIT;
+    }
+
+    /// Whether the call has been rejected as a whole.
+    pub(super) fn is_rejected(&self) -> bool {
+        self.response.overall_code == OVER_LIMIT && self.response.statuses.is_empty()
     }
 
     fn next_descriptor(&self) -> Option<&Descriptor> {
@@ -93,6 +107,10 @@ impl DescriptorCheck<'_> {
         mut call: Box<RlsCall>,
         mut reply: Option<Result<LimitReply, ProxyError>>,
     ) -> Option<RateLimitResponse> {
+        if call.is_rejected() {
+            self.report_large_call();
+        }
+
         while let Some(descriptor) = call.next_descriptor() {
             let domain = &call.request.domain;
             let matched = self.served.match_descriptor(domain, &descriptor.entries);
@@ -227,6 +245,19 @@ impl DescriptorCheck<'_> {
         self.observers.errors.add(error);
         self.stats.rls_over_limit.add(1);
         (DescriptorStatus { code: OVER_LIMIT, ..DescriptorStatus::default() }, None)
+    }
+
+    #[cold]
+    fn report_large_call(&mut self) {
+        self.observers.errors.add(ProxyError::BodyTooLarge);
+        self.stats.rls_over_limit.add(1);
+
+        if self.observers.may_warn(self.now) {
+            tracing::warn!(
+                target: LOG_TARGET,
+                "--rls rejects a call that has over 4 MiB or 64 descriptors, or finds no memory"
+            );
+        }
     }
 
     #[cold]

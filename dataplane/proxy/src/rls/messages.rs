@@ -4,7 +4,7 @@ use base::time::Nanos;
 use prost::Message;
 
 /// The compression flag and the length that precede each gRPC message.
-const PREFIX_BYTES: usize = 5;
+pub(super) const PREFIX_BYTES: usize = 5;
 
 #[derive(Message)]
 pub(super) struct RateLimitRequest {
@@ -37,6 +37,40 @@ pub(super) struct Entry {
     /// The entry's value. The protobuf declares a string, but it can be any header value.
     #[prost(bytes = "vec", tag = "2")]
     pub(super) value: Vec<u8>,
+}
+
+/// Reads a `RateLimitRequest` without allocating, since `()` has no size.
+#[derive(Message)]
+struct DescriptorList {
+    #[prost(message, repeated, tag = "2")]
+    descriptors: Vec<()>,
+}
+
+/// Reads a `RateLimitRequest` without allocating. Protobuf merges the repetitions of a single field.
+#[derive(Message)]
+struct MergedDescriptors {
+    #[prost(message, required, tag = "2")]
+    merged: EntryList,
+}
+
+#[derive(Message)]
+struct EntryList {
+    #[prost(message, repeated, tag = "1")]
+    entries: Vec<()>,
+}
+
+/// The number of parts of a `RateLimitRequest`.
+pub(super) struct Counts {
+    pub(super) descriptors: usize,
+    pub(super) entries: usize,
+}
+
+/// Counts the parts of the `RateLimitRequest` in a body without decoding them.
+pub(super) fn count(body: &[u8]) -> Option<Counts> {
+    Some(Counts {
+        descriptors: from_body::<DescriptorList>(body)?.descriptors.len(),
+        entries: from_body::<MergedDescriptors>(body)?.merged.entries.len(),
+    })
 }
 
 /// `RateLimitResponse.Code` for a request within its limit.
@@ -122,7 +156,7 @@ impl RateLimit {
             [(1, Nanos::SECOND.0), (2, DAY / 1_440), (3, DAY / 24), (4, DAY), (7, 7 * DAY), month];
         let (unit, nanos) = units.into_iter().find(|(_, it)| *it >= period.0).unwrap_or(year);
         let requests = u128::from(rate) * u128::from(nanos);
-        let requests = (requests / u128::from(period.0.max(1))).max(1);
+        let requests = (requests / u128::from(period.0.max(1))).max(rate.min(1).into());
         Self { requests_per_unit: requests.try_into().unwrap_or(u32::MAX), unit, name: name.into() }
     }
 }

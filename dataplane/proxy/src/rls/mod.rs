@@ -1,10 +1,12 @@
 //! Envoy's rate-limit service (`--rls`): gRPC calls that the proxy handles itself.
 //!
 //! A call is an exchange without a backend. This module receives the call and responds, and `check`
-//! takes the tokens for its descriptors.
+//! takes the tokens for its descriptors. A call that is too large gets OVER_LIMIT, because its size is up
+//! to Envoy's client, and Envoy admits a request after an error.
 
 mod check;
 mod matching;
+mod memory;
 mod messages;
 
 use base::time::Nanos;
@@ -15,7 +17,9 @@ use prost::Message;
 use self::check::DescriptorCheck;
 pub(super) use self::check::RlsCall;
 pub(super) use self::matching::DescriptorTree;
-use self::messages::{HealthCheckRequest, HealthCheckResponse, RateLimitRequest};
+pub(super) use self::memory::CallMemory;
+use self::memory::SMALL_CALL_BYTES;
+use self::messages::{HealthCheckRequest, HealthCheckResponse, PREFIX_BYTES, RateLimitRequest};
 use super::HttpProxy;
 use super::error::ProxyError;
 use super::exchange::{Downstream, Exchange, ExchangeId, Wait};
@@ -37,16 +41,21 @@ const NOT_FOUND_HEAD: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-type: application/grp
     grpc-status: 5\r\ngrpc-message: unknown service\r\n\r\n";
 const RESPONSE_HEAD: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-type: application/grpc\r\n\r\n";
 
-/// Maximum size of an `--rls` request body. Below a stream's initial window, which is never
-/// refilled for these calls.
-const MAX_REQUEST_BYTES: usize = 60 << 10;
+/// Maximum size of a request body: a message of gRPC's usual maximum size.
+const MAX_REQUEST_BYTES: usize = PREFIX_BYTES + (4 << 20);
 const MAX_DESCRIPTORS: usize = 64;
+/// Maximum entries of all descriptors. A small call cannot have more.
+const MAX_ENTRIES: usize = 32_768;
 const CALL_TIMEOUT: Nanos = Nanos(10 * Nanos::SECOND.0);
 
-/// What a call needs once its request is complete.
+/// What a call needs next.
 enum Request {
+    /// The rest of its body.
+    Incomplete,
     RateLimit(Box<RlsCall>),
-    HealthCheck { is_known: bool },
+    HealthCheck {
+        is_known: bool,
+    },
 }
 
 impl Exchange {
@@ -71,28 +80,79 @@ impl Exchange {
         Ok(())
     }
 
-    /// Decodes the request of an `--rls` call. `None` for an incomplete one, and for other exchanges.
+    /// Decodes the request of an `--rls` call. `None` for other exchanges.
     #[inline]
-    fn read_rls_request(&mut self) -> Result<Option<Request>, ProxyError> {
+    fn read_rls_request(&mut self, memory: &CallMemory) -> Result<Option<Request>, ProxyError> {
         let Some(Wait::RlsRequest { is_health_check }) = self.routing.wait else { return Ok(None) };
-        let body = &self.request.early_body;
-        self.request.body_bytes = body.data.len() as u64;
-        if body.data.len() > MAX_REQUEST_BYTES {
+        let body = &mut self.request.early_body;
+        self.request.body_bytes = self.request.body_bytes.max(body.data.len() as u64);
+
+        if is_health_check && body.data.len() > SMALL_CALL_BYTES {
             return Err(ProxyError::BodyTooLarge);
         }
+        if body.data.len() > SMALL_CALL_BYTES || self.routing.rls_call.is_some() {
+            self.routing
+                .rls_call
+                .get_or_insert_with(RlsCall::new)
+                .keep_or_discard(&mut body.data, memory);
+        }
         if !body.has_ended {
-            return Ok(None);
+            return Ok(Some(Request::Incomplete));
         }
         self.request.is_complete = true;
-        let request = if is_health_check {
-            messages::from_body::<HealthCheckRequest>(&body.data)
-                .map(|it| Request::HealthCheck { is_known: SERVICES.contains(&&*it.service) })
-        } else {
-            messages::from_body::<RateLimitRequest>(&body.data)
-                .filter(|it| it.descriptors.len() <= MAX_DESCRIPTORS)
-                .map(|it| Request::RateLimit(RlsCall::new(it)))
-        };
-        request.map(Some).ok_or(ProxyError::RlsMessage)
+
+        if is_health_check {
+            let request: HealthCheckRequest =
+                messages::from_body(&body.data).ok_or(ProxyError::RlsMessage)?;
+            return Ok(Some(Request::HealthCheck {
+                is_known: SERVICES.contains(&&*request.service),
+            }));
+        }
+
+        let mut call = self.routing.rls_call.take().unwrap_or_else(RlsCall::new);
+        call.decode(&mut body.data)?;
+        Ok(Some(Request::RateLimit(call)))
+    }
+}
+
+impl RlsCall {
+    /// Accounts for the start of a large `body`, or discards it and rejects the call.
+    #[cold]
+    fn keep_or_discard(&mut self, body: &mut Vec<u8>, memory: &CallMemory) {
+        self.memory = None;
+        if !self.is_rejected() && body.len() <= MAX_REQUEST_BYTES {
+            self.memory = memory.share(body.len());
+        }
+
+        if self.memory.is_none() {
+            self.reject();
+            *body = Vec::new();
+        }
+    }
+
+    /// Decodes the complete `body`, and frees a large one.
+    fn decode(&mut self, body: &mut Vec<u8>) -> Result<(), ProxyError> {
+        if self.is_rejected() {
+            return Ok(());
+        }
+
+        // An empty descriptor or entry takes 24 times its size once it is decoded.
+        let large_body = self.memory.is_some().then(|| std::mem::take(body));
+        if let Some(body) = &large_body {
+            let counts = messages::count(body).ok_or(ProxyError::RlsMessage)?;
+            if counts.descriptors > MAX_DESCRIPTORS || counts.entries > MAX_ENTRIES {
+                self.reject();
+                return Ok(());
+            }
+        }
+
+        let request: RateLimitRequest = messages::from_body(large_body.as_ref().unwrap_or(body))
+            .ok_or(ProxyError::RlsMessage)?;
+        match request.descriptors.len() {
+            0..=MAX_DESCRIPTORS => self.request = request,
+            _ => self.reject(),
+        }
+        Ok(())
     }
 }
 
@@ -105,8 +165,12 @@ impl HttpProxy {
         cx: &mut Context<'_, D>,
         id: ExchangeId,
     ) {
-        match self.exchanges.get(id).map_or(Ok(None), Exchange::read_rls_request) {
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        let downstream = exchange.downstream;
+
+        match exchange.read_rls_request(&self.rls_memory) {
             Ok(None) => {}
+            Ok(Some(Request::Incomplete)) => self.client_writer().grant_credit(downstream),
             Ok(Some(Request::RateLimit(call))) => self.check_rls_call(cx.buckets(), id, call, None),
             Ok(Some(Request::HealthCheck { is_known })) => {
                 let Some(responder) = self.responder(id) else { return };
