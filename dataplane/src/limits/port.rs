@@ -13,7 +13,7 @@ use super::backup::{self, ExportStep, SkippedBuckets};
 use super::engine::Engine;
 use crate::channel::ring::Receiver;
 
-/// A request of the admin API to a shard.
+/// A request of the admin API, or of a sidecar's link to its node, to a shard.
 #[derive(Debug)]
 pub enum Command {
     /// Applies an operation to the named rate limit bucket. No outcome is sent if the name matches
@@ -29,6 +29,8 @@ pub enum Command {
     Export(u32, BackupScope, SyncSender<ExportStep>),
     /// Imports one of the [`import_steps`](super::import_steps) of a backup.
     Import(Vec<u8>, BackupScope, SyncSender<SkippedBuckets>),
+    /// Returns [`Coordinator::unexpired_usage`] for each of these buckets and its unreported tokens.
+    Unexpired(Vec<(Box<[u8]>, u32)>, SyncSender<Vec<Option<Vec<Operation>>>>),
 }
 
 /// One shard's buckets of managed limits, and its channels to the other shards and the
@@ -134,6 +136,12 @@ impl LimitPort {
             Command::Import(records, scope, reply) => {
                 let Some(coordinator) = self.coordinator(cx) else { return };
                 let _ = reply.try_send(backup::import(coordinator, &records, scope, cx.now));
+            }
+            Command::Unexpired(buckets, reply) => {
+                let Some(coordinator) = self.coordinator(cx) else { return };
+                let usage = (buckets.iter())
+                    .map(|(name, tokens)| coordinator.unexpired_usage(name, *tokens, cx.now));
+                drop(reply.try_send(usage.collect()));
             }
         }
     }

@@ -30,6 +30,14 @@ pub enum Operation {
     },
     /// Counts tokens that another node has admitted, even beyond the quota.
     Charge(u32),
+    /// Counts tokens that a sidecar has admitted a while ago, so that they expire on time. Release 0.5.0
+    /// reads this as a `Charge`.
+    Backdated {
+        /// The number of tokens.
+        cost: u32,
+        /// The time since they were taken. It is never 0.
+        age: Nanos,
+    },
     /// Returns the tokens of an earlier `Take`.
     Release {
         /// The cost of the original `Take`.
@@ -40,6 +48,11 @@ pub enum Operation {
     },
     /// Refills the bucket completely.
     Reset,
+}
+
+impl Operation {
+    /// Only reads a bucket.
+    pub const READ: Self = Self::Take { cost: 0, lease: 0 };
 }
 
 /// The result of a rate limit [`Operation`], and the bucket's state afterwards.
@@ -146,7 +159,8 @@ impl FieldReader<'_> {
         let (kind, cost, other) = (self.number()?, self.tokens()?, self.number()?);
         Some(match kind {
             0 => Operation::Take { cost, lease: u32::try_from(other).ok()? },
-            1 => Operation::Charge(cost),
+            1 if other == 0 => Operation::Charge(cost),
+            1 => Operation::Backdated { cost, age: Nanos(other) },
             2 => Operation::Release { cost, ticket: other },
             3 => Operation::Reset,
             _ => return None,
@@ -222,6 +236,7 @@ impl<'a> Message<'a> {
                 let (kind, cost, other) = match *operation {
                     Operation::Take { cost, lease } => (0, cost, lease.into()),
                     Operation::Charge(cost) => (1, cost, 0),
+                    Operation::Backdated { cost, age } => (1, cost, age.0),
                     Operation::Release { cost, ticket } => (2, cost, ticket),
                     Operation::Reset => (3, 0, 0),
                 };

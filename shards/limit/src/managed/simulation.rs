@@ -3,6 +3,7 @@
 //!
 //! Each node has its own clocks and number of shards. Messages are encoded, delayed and delivered in order.
 
+mod outages;
 mod overload;
 mod partitions;
 mod regions;

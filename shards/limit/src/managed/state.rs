@@ -4,6 +4,7 @@
 //! Encoded times are relative, so nodes need no common clock.
 
 mod adjust;
+mod ages;
 mod compare;
 mod debt;
 mod encoding;
@@ -12,6 +13,7 @@ use std::collections::VecDeque;
 
 use base::time::{Nanos, Now};
 
+pub(super) use self::ages::AgedTokens;
 pub(super) use self::compare::Alignment;
 use crate::{Algorithm, LimitRule, Quota};
 

@@ -4,6 +4,7 @@
 //! limit.
 
 mod changes;
+mod delegated;
 mod memory;
 mod merge;
 mod shares;
@@ -160,6 +161,21 @@ impl Store {
         operation: Operation,
         now: Now,
     ) -> Outcome {
+        self.change(rule, name, operation, now, |state, terms, can_grow| {
+            execute(state, operation, terms, can_grow)
+        })
+    }
+
+    /// Passes the bucket's present state to `edit`, and accounts for the change as for `operation`.
+    #[inline]
+    fn change(
+        &mut self,
+        rule: &LimitRule,
+        name: &[u8],
+        operation: Operation,
+        now: Now,
+        edit: impl FnOnce(&mut State, Terms<'_>, bool) -> Outcome,
+    ) -> Outcome {
         let Some(quota) = rule.quota_of(name) else { return Outcome::unlimited(rule.quota) };
         let terms = self.terms(rule, quota, now);
         let place = self.find(name);
@@ -179,7 +195,7 @@ impl Store {
         entry.state.advance(terms);
         let used_before = entry.state.used(terms);
         let can_grow = has_room || (bytes_before > 0 && !is_log_full(&entry.state));
-        let outcome = execute(&mut entry.state, operation, terms, can_grow);
+        let outcome = edit(&mut entry.state, terms, can_grow);
         let used = entry.state.used(terms);
         // A ledger misleads once the state includes usage that no tally counts.
         entry.ledger.take_if(|_| entry.expires <= now.mono || self.is_mixed || !rule.has_ledgers());
@@ -306,7 +322,9 @@ fn execute(state: &mut State, operation: Operation, terms: Terms<'_>, can_grow: 
             let retry_after = state.time_until((burst - needed(cost)).into(), terms);
             outcome.verdict = Verdict::Refuse { retry_after };
         }
-        Operation::Take { .. } | Operation::Charge(_) if !can_grow => {
+        Operation::Take { .. } | Operation::Charge(_) | Operation::Backdated { .. }
+            if !can_grow =>
+        {
             outcome.verdict = Verdict::TableFull;
         }
         Operation::Take { cost, lease } => {
@@ -319,6 +337,7 @@ fn execute(state: &mut State, operation: Operation, terms: Terms<'_>, can_grow: 
         }
         Operation::Charge(cost) if terms.carries_debt => state.charge_as_debt(cost, terms),
         Operation::Charge(cost) => outcome.ticket = state.charge(cost, terms),
+        Operation::Backdated { cost, age } => state.charge_backdated(cost, age, terms),
         Operation::Release { cost, ticket } => state.release(cost, ticket),
         Operation::Reset => {
             *state = State::new(terms.rule.algorithm);

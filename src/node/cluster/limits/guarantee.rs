@@ -108,7 +108,7 @@ pub(super) fn extend_to_sidecars(
     if rule.scope != Scope::Node {
         let alone = match rule.is_durable() {
             true => {
-                "admits what it last saw left of a key's quota, and reports that later unless it first restarts without --data-dir or stays down for an hour"
+                "admits what it last saw left of a key's quota, and reports that later unless it first restarts without --data-dir"
             }
             false => "counts the whole limit by itself",
         };

@@ -27,7 +27,9 @@ impl NodeLimits {
                 Message::Request(
                     _,
                     _,
-                    other @ (Operation::Release { .. } | Operation::Charge(_)),
+                    other @ (Operation::Release { .. }
+                    | Operation::Charge(_)
+                    | Operation::Backdated { .. }),
                 ) => other,
                 _ => return None,
             };

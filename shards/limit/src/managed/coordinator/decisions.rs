@@ -63,6 +63,7 @@ impl<T: Copy> Coordinator<T> {
             }
             // An eventual charge is reported by the node that has submitted it.
             Operation::Charge(cost) if rule.scope == Scope::Strict => cost,
+            Operation::Backdated { cost, .. } => cost,
             _ => 0,
         };
         // Reports carry only differences. If this node counts more than the reporting one, that
@@ -81,6 +82,10 @@ impl<T: Copy> Coordinator<T> {
                 self.store.queue_copy(name, Recipients::ALL);
             }
             _ if taken == 0 => {}
+            // A report would lose the age.
+            Scope::Eventual if matches!(operation, Operation::Backdated { .. }) => {
+                self.store.queue_copy(name, Recipients::ALL);
+            }
             Scope::Eventual => self.store.queue_report(name, taken),
             Scope::Strict if self.is_copied(rule) => self.store.queue_copy(name, Recipients::ALL),
             _ => {}

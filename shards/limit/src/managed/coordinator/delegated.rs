@@ -1,14 +1,17 @@
 //! Keeps a sidecar's quotas with `scope: cluster` intact while no node responds.
 //!
 //! The sidecar copies the level of each bucket from the node's decisions, and continues from there by
-//! itself. It reports the tokens that it grants meanwhile, so that the node does not grant them again.
+//! itself. It reports the tokens that it grants meanwhile and that have not expired, so that the node does
+//! not grant them again.
 
-use base::time::Now;
+use base::time::{Nanos, Now};
 
 use super::Coordinator;
 use crate::managed::mail::Peer;
 use crate::managed::protocol::{Message, Operation, Outcome};
-use crate::{Scope, Verdict};
+use crate::managed::state::AgedTokens;
+use crate::policy::limit_name;
+use crate::{Algorithm, Scope, Verdict};
 
 impl<T: Copy> Coordinator<T> {
     fn is_delegated_quota(&self, name: &[u8]) -> bool {
@@ -19,23 +22,56 @@ impl<T: Copy> Coordinator<T> {
                 .is_some_and(|it| it.scope != Scope::Node && it.is_durable())
     }
 
-    /// Gives the local copy of a bucket the level that a node has reported in `outcome`.
-    pub(super) fn copy_delegated_level(&mut self, name: &[u8], outcome: &Outcome, now: Now) {
+    /// Gives the local copy of a bucket the level that a node has reported in the `outcome` of
+    /// `operation`. The tokens that stay keep their age.
+    pub(super) fn copy_delegated_level(
+        &mut self,
+        name: &[u8],
+        operation: Operation,
+        outcome: &Outcome,
+        now: Now,
+    ) {
         if !self.is_delegated_quota(name) || outcome.verdict == Verdict::TableFull {
             return;
         }
+        let Some(rule) = self.policies.managed(name) else { return };
 
-        let read = Operation::Take { cost: 0, lease: 0 };
-        let Some(local) = self.execute(name, read, None, now) else { return };
-        let mut remaining = local.remaining;
-        if remaining < outcome.remaining {
-            self.execute(name, Operation::Reset, None, now);
-            remaining = local.quota.burst;
-        }
+        // The level alone would not show that a new entry has replaced an expired one.
+        let is_logged = rule.algorithm == Algorithm::SlidingLog
+            && outcome.verdict == Verdict::Admit
+            && outcome.is_enforced;
+        let own = match operation {
+            Operation::Take { cost: cost @ 1.., .. } if is_logged => Operation::Charge(cost),
+            _ => Operation::READ,
+        };
+        let local = self.store.apply(rule, name, own, now);
 
-        if remaining > outcome.remaining {
-            self.execute(name, Operation::Charge(remaining - outcome.remaining), None, now);
+        if local.remaining < outcome.remaining {
+            self.store.lower(rule, name, local.quota.burst.saturating_sub(outcome.remaining), now);
+        } else if local.remaining > outcome.remaining {
+            self.execute(name, Operation::Charge(local.remaining - outcome.remaining), None, now);
         }
+    }
+
+    /// The operations that report `tokens`, which this process has granted in place of a node, without
+    /// those that have expired. `None` if the limit is unknown here.
+    pub fn unexpired_usage(
+        &mut self,
+        name: &[u8],
+        tokens: u32,
+        now: Now,
+    ) -> Option<Vec<Operation>> {
+        self.policies.rule(limit_name(name))?;
+        let Some(rule) = self.policies.managed(name).filter(|_| self.is_delegated_quota(name))
+        else {
+            return Some(Vec::new());
+        };
+
+        let charge = |AgedTokens { tokens, age }| match age {
+            Nanos(0) => Operation::Charge(tokens as u32),
+            age => Operation::Backdated { cost: tokens as u32, age },
+        };
+        Some(self.store.newest(rule, name, tokens, now).into_iter().map(charge).collect())
     }
 
     /// Reports tokens that this process has granted in place of a node.

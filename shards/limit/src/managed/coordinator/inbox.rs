@@ -73,7 +73,7 @@ impl<T: Copy> Coordinator<T> {
         match (self.forwarded.take(from, id), outcome, from) {
             (Some(request), Some(outcome), _) => {
                 if from == Peer::Delegate {
-                    self.copy_delegated_level(&request.name, &outcome, now);
+                    self.copy_delegated_level(&request.name, request.operation, &outcome, now);
                 }
                 self.output.done.push(&request.name, (request.tag, outcome));
                 self.forwarded.recycle_name(request.name);

@@ -41,11 +41,15 @@ impl State {
             Self::Window { current, .. } if *current >= tokens => *current -= tokens,
             Self::Window { current, previous, .. } => (*current, *previous) = (target, 0),
             Self::Log { entries, total } => {
-                entries.retain_mut(|(_, cost)| {
+                while let Some((_, cost)) = entries.front_mut().filter(|_| tokens > 0) {
                     let removed = tokens.min((*cost).into());
-                    (*cost, tokens) = (*cost - removed as u32, tokens - removed);
-                    *cost > 0
-                });
+                    tokens -= removed;
+                    *cost -= removed as u32;
+
+                    if *cost == 0 {
+                        entries.pop_front();
+                    }
+                }
                 *total = target;
             }
         }
