@@ -3,7 +3,7 @@
 #![forbid(unsafe_code)]
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::Arc;
 
@@ -142,6 +142,22 @@ impl ConnRegistry {
         owner: Owner,
     ) -> io::Result<ConnKey> {
         let key = driver.connect_for_request(to)?;
+        self.set_owner(key, owner);
+        Ok(key)
+    }
+
+    /// Like [`Self::connect`], with [`Driver::connect_as`].
+    ///
+    /// # Errors
+    /// As for [`Driver::connect`].
+    pub fn connect_as(
+        &mut self,
+        driver: &mut impl Driver,
+        caller: IpAddr,
+        to: SocketAddr,
+        owner: Owner,
+    ) -> io::Result<ConnKey> {
+        let key = driver.connect_as(caller, to)?;
         self.set_owner(key, owner);
         Ok(key)
     }

@@ -2,14 +2,14 @@
 
 use driver::net::proxy_protocol::ForwardedAddresses;
 use driver::telemetry::ProxyStats;
-use driver::{Driver, Listener, Socket};
+use driver::{Driver, Listener, Socket, address_swap};
 use http_codec::terms::Transport;
 use http_codec::write::Scheme;
 
 use super::error::ProxyError;
 use super::h1::client::{ClientConn, Rejected};
 use super::mesh::Direction;
-use super::peer::Peer;
+use super::peer::{Interception, Peer};
 use super::{HttpProxy, MAX_CLIENTS, error_response};
 use crate::Context;
 
@@ -56,6 +56,9 @@ impl HttpProxy {
     ) -> bool {
         self.stats.accepted.add(1);
         let address = origin.map(|origin| origin.client).or_else(|| socket.peer_address());
+        let keeps_address = origin.is_some()
+            && self.served.get().direction(number) == Some(Direction::Inbound)
+            && address_swap::is_available(&socket);
         let opened = address.and_then(|address| Some((address, cx.accept(socket, listener).ok()?)));
         let Some((address, key)) = opened else {
             self.stats.departed.add(1);
@@ -69,7 +72,8 @@ impl HttpProxy {
         if let Some(origin) = origin
             && peer.direction == Some(Direction::Inbound)
         {
-            peer.original_destination.get_or_init(|| Box::new(origin.server));
+            let interception = Interception { destination: origin.server, keeps_address };
+            peer.interception.get_or_init(|| Box::new(interception));
         }
 
         let idle_timeout = self.profiles.of(&peer).idle_timeout;

@@ -30,14 +30,23 @@ pub(super) struct Peer {
     pub(super) is_trusted: bool,
     /// The traffic direction of a sidecar's listener. `None` on other listeners.
     pub(super) direction: Option<Direction>,
-    /// The address that the client has dialled, if a sidecar has intercepted its inbound connection.
-    pub(super) original_destination: OnceCell<Box<SocketAddr>>,
+    /// Set if a sidecar has intercepted the client's inbound connection.
+    pub(super) interception: OnceCell<Box<Interception>>,
     /// The rate limit bucket that the connection's last request used, cached to save the lookup
     /// when all its requests use the same one.
     pub(super) bucket: Cell<Option<KnownBucket>>,
     /// Whether the connection closes after its next response, because its sidecar is shutting down.
     pub(super) is_draining: Cell<bool>,
     tls: OnceCell<Rc<Handshake>>,
+}
+
+/// How a sidecar connects an intercepted caller to its program.
+#[derive(Debug)]
+pub(super) struct Interception {
+    /// The address that the caller has dialled.
+    pub(super) destination: SocketAddr,
+    /// Whether the program gets its connections from the caller's address.
+    pub(super) keeps_address: bool,
 }
 
 /// The results of the TLS handshake.
@@ -87,7 +96,7 @@ impl Peer {
             scheme,
             is_trusted,
             direction,
-            original_destination: OnceCell::new(),
+            interception: OnceCell::new(),
             bucket,
             is_draining: Cell::new(false),
             tls,

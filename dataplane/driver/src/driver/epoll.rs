@@ -7,7 +7,7 @@
 
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
@@ -432,6 +432,11 @@ impl Driver for Epoll {
 
     fn connect_for_request(&mut self, to: SocketAddr) -> io::Result<ConnKey> {
         self.start_connect(net::request_socket(to, false)?, to)
+    }
+
+    fn connect_as(&mut self, caller: IpAddr, to: SocketAddr) -> io::Result<ConnKey> {
+        let (fd, remote) = super::address_swap::socket(caller, to, false)?;
+        self.start_connect(fd, remote)
     }
 
     fn end_ack_delay(&mut self, key: ConnKey) {

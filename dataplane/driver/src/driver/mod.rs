@@ -11,6 +11,7 @@
 //! A received buffer is valid until the next `turn`.
 
 mod accept;
+pub mod address_swap;
 pub mod clock;
 mod conn_slots;
 mod datagram;
@@ -38,7 +39,7 @@ mod waker;
 
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
@@ -341,6 +342,15 @@ pub trait Driver {
     /// As for [`Self::connect`].
     fn connect_for_request(&mut self, to: SocketAddr) -> io::Result<ConnKey> {
         self.connect(to)
+    }
+
+    /// Like [`Self::connect`], to a program on this machine that must see `caller` as its client.
+    /// See [`address_swap`].
+    ///
+    /// # Errors
+    /// As for [`Self::connect`], and if the driver has no kernel sockets.
+    fn connect_as(&mut self, _caller: IpAddr, _to: SocketAddr) -> io::Result<ConnKey> {
+        Err(io::ErrorKind::Unsupported.into())
     }
 
     /// Sends the ACK that [`Self::connect_for_request`] has delayed, and later ones as usual.

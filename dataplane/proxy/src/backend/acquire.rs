@@ -23,10 +23,14 @@ impl HttpProxy {
         may_reuse: bool,
     ) -> Result<Upstream, ProxyError> {
         let exchange = self.exchanges.get(id).ok_or(ProxyError::ClientGone)?;
-        if let Some(destination) = exchange.peer.original_destination.get()
-            && target.is_placeholder()
+
+        // The target of a retry has the dialled address already.
+        let mut caller = None;
+        if let Some(interception) = exchange.peer.interception.get()
+            && (target.is_placeholder() || target.address == interception.destination.into())
         {
-            target.address = (**destination).into();
+            caller = interception.keeps_address.then_some(exchange.peer.ip);
+            target.address = interception.destination.into();
             // The shared pool would mix the connections to different addresses.
             target.reuse = target.reuse.max(ConnectionReuse::Private);
         }
@@ -34,7 +38,7 @@ impl HttpProxy {
         target.is_fastcgi = exchange.attempt.reuse.is_fastcgi();
         if target.is_fastcgi {
             target.is_http2 = false;
-            return self.open_h1_backend(cx, id, *target, Vec::new()).map(Upstream::Http1);
+            return self.open_h1_backend(cx, id, *target, Vec::new(), caller).map(Upstream::Http1);
         }
 
         // A program may serve gRPC beside HTTP/1.1 on one port.
@@ -56,7 +60,7 @@ impl HttpProxy {
                 self.h2_backend_for(cx, id, *target).map(Upstream::Http2Pending)
             }
             (true, _) => {
-                let key = self.open_h2_backend(cx, *target, Vec::new(), false)?;
+                let key = self.open_h2_backend(cx, *target, Vec::new(), caller, false)?;
                 if scope == Scope::OneClient {
                     self.claim_h2_backend(cx, id, key);
                 }
@@ -70,7 +74,7 @@ impl HttpProxy {
                     self.reuse_h1_backend(cx.driver, id, key, target);
                     return Ok(Upstream::Http1(key));
                 }
-                self.open_h1_backend(cx, id, *target, Vec::new()).map(Upstream::Http1)
+                self.open_h1_backend(cx, id, *target, Vec::new(), caller).map(Upstream::Http1)
             }
         }
     }

@@ -1,11 +1,13 @@
 //! Connects a request to its endpoint, and handles failover and retries.
 
+use std::net::IpAddr;
+
 use base::time::Nanos;
 use driver::tls::UpstreamTls;
 use driver::{ConnKey, Driver, Owner};
 use host_info::descriptors;
 
-use super::dial::dial;
+use super::dial::{dial, dial_as};
 use super::target::Target;
 use crate::Context;
 use crate::HttpProxy;
@@ -62,12 +64,13 @@ impl HttpProxy {
 
     /// Starts connecting to a backend endpoint, and returns the connection with its output buffer.
     /// `preface` is sent first, in plaintext: before the TLS handshake, or without TLS as the start
-    /// of that buffer.
+    /// of that buffer. `caller` is the source address, if a sidecar's program must see its caller's.
     pub(crate) fn dial_backend<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         target: &Target,
         mut preface: Vec<u8>,
+        caller: Option<IpAddr>,
     ) -> Result<(ConnKey, Output), ProxyError> {
         if descriptors::is_scarce() {
             self.share_last_descriptors(cx, target)?;
@@ -76,7 +79,10 @@ impl HttpProxy {
         let security = |tls: &UpstreamTls, to| {
             Some(tls.for_http(to, target.is_http2, std::mem::take(&mut preface)))
         };
-        let key = dial(cx, self.served.get(), target, Owner::Http, security);
+        let key = match caller {
+            Some(caller) => dial_as(cx, caller, target, Owner::Http),
+            None => dial(cx, self.served.get(), target, Owner::Http, security),
+        };
         if key == Err(ProxyError::NoDescriptor) {
             self.make_room(cx);
         }

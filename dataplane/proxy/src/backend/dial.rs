@@ -5,7 +5,7 @@
 #![forbid(unsafe_code)]
 
 use std::io;
-use std::net::{Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::OwnedFd;
 
 use driver::net::endpoint::EndpointAddress;
@@ -52,6 +52,19 @@ pub(crate) fn dial<D: Driver>(
         Err(ProxyError::BacklogFull) if !target.is_fastcgi => Err(ProxyError::ConnectFailed),
         result => result,
     }
+}
+
+/// Starts connecting to a sidecar's program, which sees `caller` as its client.
+pub(crate) fn dial_as<D: Driver>(
+    cx: &mut Context<'_, D>,
+    caller: IpAddr,
+    target: &Target,
+    owner: Owner,
+) -> Result<ConnKey, ProxyError> {
+    base::spend(cost::DIAL_NS);
+
+    let key = cx.registry.connect_as(cx.driver, caller, target.address.ip_or_loopback(), owner);
+    key.map_err(|error| immediate_error(&error, target.address))
 }
 
 /// Starts connecting to an address, with TLS if `security` is set. For a Unix socket, `pinned` is a

@@ -62,8 +62,10 @@ impl HttpProxy {
             target.is_http2 = true;
         }
         let upstream = match target.is_http2 && kind != CheckKind::Tcp {
-            true => self.open_h2_backend(cx, target, preface, false).map(Upstream::Http2Pending),
-            false => self.open_h1_backend(cx, id, target, preface).map(Upstream::Http1),
+            true => {
+                self.open_h2_backend(cx, target, preface, None, false).map(Upstream::Http2Pending)
+            }
+            false => self.open_h1_backend(cx, id, target, preface, None).map(Upstream::Http1),
         };
         let upstream = upstream.inspect_err(|_| self.exchanges.close(id, &mut self.io.buffers))?;
         self.attempts().begin(id, target, upstream);

@@ -247,8 +247,9 @@ impl HttpProxy {
         id: ExchangeId,
         target: Target,
         preface: Vec<u8>,
+        caller: Option<std::net::IpAddr>,
     ) -> Result<ConnKey, ProxyError> {
-        let (key, out) = self.dial_backend(cx, &target, preface)?;
+        let (key, out) = self.dial_backend(cx, &target, preface, caller)?;
         let mut backend = BackendConn::new(key, target, State::Connecting(id));
         backend.out = out;
 

@@ -155,7 +155,7 @@ impl HttpProxy {
             return Ok(*key);
         }
         let is_shared = self.served.get().find(&target).is_some();
-        self.open_h2_backend(cx, target, Vec::new(), is_shared)
+        self.open_h2_backend(cx, target, Vec::new(), None, is_shared)
     }
 
     /// Opens an HTTP/2 backend connection. Unless `is_shared` is set, it closes after its first
@@ -165,9 +165,10 @@ impl HttpProxy {
         cx: &mut Context<'_, D>,
         target: Target,
         preface: Vec<u8>,
+        caller: Option<std::net::IpAddr>,
         is_shared: bool,
     ) -> Result<ConnKey, ProxyError> {
-        let (key, mut out) = self.dial_backend(cx, &target, preface)?;
+        let (key, mut out) = self.dial_backend(cx, &target, preface, caller)?;
         let codec = new_codec(Role::Client, &self.profiles.members, out.prepare(key, &mut self.io));
         let backend = BackendSide {
             target,

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use driver::net::client_hello::peek_server_name;
 use driver::net::proxy_protocol::{self, ForwardedAddresses, Version};
 use driver::tls::UpstreamTls;
-use driver::{ConnKey, Driver, Listener, Owner, Socket};
+use driver::{ConnKey, Driver, Listener, Owner, Socket, address_swap};
 use http_codec::write::Address;
 use routing::balance;
 use routing::config::RuleId;
@@ -17,7 +17,7 @@ use super::TcpProxy;
 use super::relay::{AcceptedClient, CloseReason, Link, Relay};
 use crate::Context;
 use crate::backend::balancer::Balancer;
-use crate::backend::dial::dial;
+use crate::backend::dial::{dial, dial_as};
 use crate::backend::target::Target;
 use crate::observe::access_log;
 use crate::policy::circuit_breaker::Rejection;
@@ -40,19 +40,23 @@ impl TcpProxy {
         number: u16,
     ) {
         self.stats.accepted.add(1);
+        let is_redirected = origin.is_some();
         let (peer, local) = match origin {
             Some(origin) => (Some(origin.client), Some(origin.server)),
             None => socket.addresses(),
         };
         let is_passthrough = self.served.get().role(number) == Some(&ListenerRole::TlsPassthrough);
         let peeked_name = is_passthrough.then(|| peek_server_name(&socket).unwrap_or_default());
+        let is_inbound = self.served.get().direction(number) == Some(Direction::Inbound);
+        let keeps_address = is_inbound && is_redirected && address_swap::is_available(&socket);
         let opened = peer.and_then(|peer| Some((peer, cx.accept(socket, listener).ok()?)));
         let Some((client, key)) = opened else { return self.count_departure() };
         self.stats.connections.set(self.stats.connections.get() + 1);
         let wall_us = self.now.wall_us;
         let accepted = AcceptedClient { listener: number, client, server: local, wall_us };
         let mut relay = Box::new(Relay::new(key, &accepted, self.now.mono));
-        relay.is_inbound = self.served.get().direction(number) == Some(Direction::Inbound);
+        relay.is_inbound = is_inbound;
+        relay.keeps_address = keeps_address;
         relay.is_mesh = !is_passthrough && self.served.get().role(number).is_some();
         relay.is_member = self.served.get().has_members(number, listener.tls.is_some());
         if listener.tls.is_none() {
@@ -191,10 +195,14 @@ impl TcpProxy {
             relay.target = Some(target);
             let preface = &relay.preface;
             let security = |tls: &UpstreamTls, to| tls.for_tcp(to, preface.clone());
-            let tunnel = self.dial_tunnel(cx, relay.listener, &target);
-            match tunnel
-                .unwrap_or_else(|| dial(cx, self.served.get(), &target, Owner::Tcp, security))
-            {
+            let dialled = if relay.keeps_address {
+                dial_as(cx, relay.client_ip, &target, Owner::Tcp)
+            } else {
+                self.dial_tunnel(cx, relay.listener, &target)
+                    .unwrap_or_else(|| dial(cx, self.served.get(), &target, Owner::Tcp, security))
+            };
+
+            match dialled {
                 Ok(key) => {
                     self.stats.upstreams.set(self.stats.upstreams.get() + 1);
                     self.pool.begin(target.slot);

@@ -50,6 +50,8 @@ pub(super) struct Relay {
     /// Whether the client gets the profile of a mesh member.
     pub(super) is_member: bool,
     pub(super) client_ip: IpAddr,
+    /// Whether a sidecar connects to its program from `client_ip`.
+    pub(super) keeps_address: bool,
     /// Whether `server` holds a connection, which may still be connecting.
     pub(super) has_server: bool,
     pub(super) is_connected: bool,
@@ -213,6 +215,7 @@ impl Relay {
             pending_reset: None,
             tries: 0,
             is_pinned: false,
+            keeps_address: false,
             started: now,
             request_received: None,
             alarm: Deadline::default(),

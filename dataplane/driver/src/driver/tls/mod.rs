@@ -25,7 +25,7 @@ mod tests;
 use std::collections::VecDeque;
 use std::io;
 use std::mem::MaybeUninit;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
@@ -357,6 +357,10 @@ impl<D: Driver> Driver for Tls<D> {
 
     fn connect_for_request(&mut self, to: SocketAddr) -> io::Result<ConnKey> {
         self.inner.connect_for_request(to)
+    }
+
+    fn connect_as(&mut self, caller: IpAddr, to: SocketAddr) -> io::Result<ConnKey> {
+        self.inner.connect_as(caller, to)
     }
 
     fn end_ack_delay(&mut self, conn: ConnKey) {

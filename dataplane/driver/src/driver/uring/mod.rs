@@ -30,7 +30,7 @@ mod zero_copy;
 
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::Arc;
 
@@ -257,6 +257,11 @@ impl Driver for Uring {
 
     fn connect_for_request(&mut self, to: SocketAddr) -> io::Result<ConnKey> {
         self.start_connect(net::request_socket(to, true)?, &to, None)
+    }
+
+    fn connect_as(&mut self, caller: IpAddr, to: SocketAddr) -> io::Result<ConnKey> {
+        let (fd, remote) = super::address_swap::socket(caller, to, true)?;
+        self.start_connect(fd, &remote, None)
     }
 
     fn end_ack_delay(&mut self, key: ConnKey) {
