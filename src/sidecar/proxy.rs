@@ -119,7 +119,7 @@ pub(crate) struct MeshProxy {
     endpoints: EndpointRegistry,
     config: CompiledConfig,
     thread: Option<JoinHandle<std::io::Result<()>>>,
-    pub(crate) limits: LimitService,
+    pub(crate) limits: Arc<LimitService>,
     _logs: ShardLogs,
 }
 
@@ -184,7 +184,7 @@ impl MeshProxy {
             endpoints,
             config,
             thread,
-            limits,
+            limits: Arc::new(limits),
             _logs: logs,
         })
     }

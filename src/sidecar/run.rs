@@ -169,7 +169,7 @@ fn start(
     let usage =
         UsageKeeper::open(data_dir, predecessor.as_mut().and_then(|it| it.unreported.take()));
     let limit_link =
-        super::limits::start(proxy.limits.delegate(), agent.limit_link(), usage.usage.clone())
+        super::limits::start(&proxy, agent.limit_link(), usage.usage.clone())
             .map_err(|error| error.to_string())?;
     let names = Names::new(Vec::new(), Box::new(move || drop(sender.send(Event::Names))));
 

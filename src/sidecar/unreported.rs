@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::ops::Bound;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,8 +22,6 @@ const MAX_BUCKETS: usize = 65_536;
 const FILE: &str = "unreported";
 /// A crash loses the usage of this time, or repeats its reports.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
-/// Age of the file from which its usage is dropped, since it may belong to a past window.
-const MAX_AGE: Duration = Duration::from_secs(3_600);
 
 /// The unreported tokens of each bucket. Clones share them.
 #[derive(Clone, Default)]
@@ -49,17 +48,25 @@ impl Unreported {
         }
     }
 
-    pub(super) fn first_bucket(&self) -> Option<Box<[u8]>> {
-        self.lock().tokens.keys().next().cloned()
+    /// The first bucket whose name comes after `bucket`.
+    pub(super) fn next_after(&self, bucket: &[u8]) -> Option<Box<[u8]>> {
+        let buckets = self.lock();
+        let mut later =
+            buckets.tokens.range::<[u8], _>((Bound::Excluded(bucket), Bound::Unbounded));
+
+        later.next().map(|(name, _)| name.clone())
     }
 
-    /// Removes and returns up to `max` buckets of the same limit as `bucket`.
-    pub(super) fn take_limit_of(&self, bucket: &[u8], max: usize) -> Vec<(Box<[u8]>, u32)> {
+    /// Removes and returns up to `max` successive buckets of one limit, starting at `first`.
+    pub(super) fn take_from(&self, first: &[u8], max: usize) -> Vec<(Box<[u8]>, u32)> {
         let mut buckets = self.lock();
         buckets.is_unsaved = true;
 
-        let taken = buckets.tokens.extract_if(.., |name, _| limit_of(name) == limit_of(bucket));
-        taken.take(max).collect()
+        let later = buckets.tokens.range::<[u8], _>((Bound::Included(first), Bound::Unbounded));
+        let of_limit = later.map(|(name, _)| name).take_while(|it| limit_of(it) == limit_of(first));
+        let names: Vec<_> = of_limit.take(max).cloned().collect();
+
+        names.iter().filter_map(|name| buckets.tokens.remove_entry(name)).collect()
     }
 
     /// Adds the complete records of `bytes`, and returns their length.
@@ -132,8 +139,7 @@ impl UsageKeeper {
 
         usage.lock().is_unsaved = true;
 
-        if let Some(path) = path.as_deref().filter(|path| inherited.is_none() && !is_outdated(path))
-        {
+        if let Some(path) = path.as_deref().filter(|_| inherited.is_none()) {
             match stored_file::read_bytes(path, FILE) {
                 Ok(records) => _ = usage.add_records(&records.unwrap_or_default()),
                 Err(error) => warn_of_loss(&error),
@@ -201,11 +207,6 @@ impl UsageKeeper {
         }
         self.has_save_failed = saved.is_err();
     }
-}
-
-fn is_outdated(path: &Path) -> bool {
-    let modified = fs::metadata(path).and_then(|metadata| metadata.modified());
-    modified.is_ok_and(|time| time.elapsed().is_ok_and(|age| age > MAX_AGE))
 }
 
 fn replace_file(path: &Path, records: &[u8]) -> io::Result<()> {

@@ -6,7 +6,9 @@ use net::light::{LightClient, LightError, NEAR, calls};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
+use tokio::time::timeout;
 
+/// Deadline of a call that requests wait for, including its connect and its repetition.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// Time after which slow calls to the same node start another search for a nearer one.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(300);
@@ -51,12 +53,22 @@ impl LimitLink {
         Ok(response)
     }
 
-    /// Like [`Self::decide`], but never repeats the call, which a silent node may have applied.
+    /// Like [`Self::decide`], but never repeats the call, which a silent node may have applied. The
+    /// connection must be open.
     ///
     /// # Errors
     /// See [`LightError`].
     pub fn decide_once(&mut self, batch: &[LimitCall]) -> Result<Vec<Vec<u8>>, LightError> {
         self.runtime.block_on(self.client.call_json(calls::LIMITS, &batch, TIMEOUT))
+    }
+
+    /// Connects to a node, which may take longer than a request should wait. After a failure, the next
+    /// call goes to another node.
+    ///
+    /// # Errors
+    /// See [`LightError`].
+    pub fn find_node(&mut self) -> Result<(), LightError> {
+        self.decide_once(&[]).map(drop)
     }
 
     fn start_search(&mut self) {
@@ -77,7 +89,8 @@ impl LimitLink {
     }
 
     fn call(&mut self, batch: &[LimitCall]) -> Result<Vec<Vec<u8>>, LightError> {
-        self.runtime.block_on(async {
+        let address = self.client.address();
+        let attempts = async {
             match self.client.call_json(calls::LIMITS, &batch, TIMEOUT).await {
                 // The node closes an idle connection, and another node may answer.
                 Err(LightError::Unavailable(_)) => {
@@ -85,6 +98,9 @@ impl LimitLink {
                 }
                 response => response,
             }
-        })
+        };
+
+        let response = self.runtime.block_on(async { timeout(TIMEOUT, attempts).await });
+        response.unwrap_or_else(|_| Err(LightError::Unavailable(format!("{address}: no response"))))
     }
 }

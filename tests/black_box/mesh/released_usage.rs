@@ -1,7 +1,7 @@
 //! A sidecar reports the quota usage that an earlier release has left in its data directory.
 //! `node/released.rs` says how the files are written.
 
-use std::fs::{self, File};
+use std::fs;
 use std::time::SystemTime;
 
 use rustix::process::Signal;
@@ -22,6 +22,29 @@ const ARCHIVE: &str = "unreported.tar.gz";
 fn start_api(node: &Node, program: &Upstream, data: &std::path::Path) -> Sidecar {
     let flags = format!("--port 80:{}/http --data-dir {}", program.addr.port(), data.display());
     Sidecar::spawn(&service_token(node, "api"), &flags).ready()
+}
+
+fn crc32c(bytes: &[u8]) -> u32 {
+    let shift = |crc: u32, _| (crc >> 1) ^ (0x82f6_3b78 * (crc & 1));
+    !bytes.iter().fold(!0, |crc, byte| (0..8).fold(crc ^ u32::from(*byte), shift))
+}
+
+/// Moves the times of all records in a file `quotas` to the present.
+fn saved_now(mut file: Vec<u8>) -> Vec<u8> {
+    let now_us = SystemTime::UNIX_EPOCH.elapsed().expect("a time").as_micros() as u64;
+    let number = |bytes: &[u8]| bytes.iter().rfold(0, |sum, byte| sum << 8 | u64::from(*byte));
+
+    let mut rest = &mut file["CLQUOTA1".len()..];
+    while let Some((header, after)) = rest.split_at_mut_checked(8) {
+        let (body, after) = after.split_at_mut(number(&header[..4]) as usize);
+        let lifetime_us = number(&body[8..16]) - number(&body[..8]);
+
+        body[..8].copy_from_slice(&now_us.to_le_bytes());
+        body[8..16].copy_from_slice(&(now_us + lifetime_us).to_le_bytes());
+        header[4..].copy_from_slice(&crc32c(body).to_le_bytes());
+        rest = after;
+    }
+    file
 }
 
 #[test]
@@ -55,9 +78,9 @@ fn unreported_usage_opens() {
     let first = start_api(&node, &program, &dir.path("first"));
     apply_policy(&node, &first, "RateLimitPolicy", &quota("cluster"));
 
-    // A start ignores a file that is over an hour old.
-    let file = File::open(dir.path("data/unreported")).expect("the sample");
-    file.set_modified(SystemTime::now()).expect("a new time");
+    // Only usage that has not expired is reported, and the sample gets older.
+    let quotas = fs::read(dir.path("data/quotas")).expect("the sample");
+    fs::write(dir.path("data/quotas"), saved_now(quotas)).expect("a new time");
 
     let _second = start_api(&node, &program, &dir.path("data"));
     eventually("the node has the usage", 4 * LIMIT, || {

@@ -1,0 +1,110 @@
+//! Reports to a node the usage that a sidecar has granted by itself, as far as it has not expired.
+
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use controlplane::mesh::LimitLink;
+use dataplane::limits::{Command, Delegated, LimitService};
+use driver::Waker;
+use limit::managed::Operation;
+use net::light::LightError;
+
+use super::{LinkError, MAX_BATCH, call_of, outcome_of};
+use crate::sidecar::proxy::MeshProxy;
+use crate::sidecar::unreported::Unreported;
+
+/// Timeout of reading buckets from the sidecar's own shard.
+const SHARD_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Whether the limit of a bucket still exists.
+#[derive(PartialEq, Eq)]
+pub(super) enum Limit {
+    Exists,
+    Deleted,
+}
+
+/// Collects the tokens that the sidecar grants by itself, and charges them to a node's buckets.
+#[derive(Clone)]
+pub(super) struct Reporter {
+    unreported: Unreported,
+    service: Arc<LimitService>,
+    shard: Waker,
+}
+
+impl Reporter {
+    pub(super) fn new(proxy: &MeshProxy, unreported: Unreported) -> Self {
+        Self { unreported, service: proxy.limits.clone(), shard: proxy.waker.clone() }
+    }
+
+    /// Keeps the tokens of a report for [`Self::report`]. Returns `false` for other operations.
+    pub(super) fn keep_report(&self, operation: &Delegated) -> bool {
+        let Some(tokens) = operation.reported_tokens() else { return false };
+
+        self.unreported.add(&operation.bucket, tokens);
+        true
+    }
+
+    /// Reports each bucket once. Usage that is granted meanwhile may be left for the next call.
+    pub(super) fn report(&self, link: &mut LimitLink) -> Result<(), LinkError> {
+        let mut last = Box::default();
+
+        while let Some(first) = self.unreported.next_after(&last) {
+            // A charge must not be repeated, so a read first shows that the node can take it.
+            let limit = self.probe(link, &first)?;
+
+            // The node rejects a whole batch if one of its limits has been deleted.
+            let batch = self.unreported.take_from(&first, MAX_BATCH);
+            if limit == Limit::Exists {
+                self.charge(link, &batch)?;
+            }
+            last = batch.into_iter().next_back().map_or(first, |(bucket, _)| bucket);
+        }
+        Ok(())
+    }
+
+    /// Reads a bucket at the node. A node that has just started may not know a limit yet, so it counts
+    /// as deleted only if the sidecar does not know it either.
+    pub(super) fn probe(&self, link: &mut LimitLink, bucket: &[u8]) -> Result<Limit, LinkError> {
+        let error = match link.decide(&[call_of(bucket, Operation::READ)]) {
+            Ok(frames) if frames.iter().any(|frame| outcome_of(frame).is_some()) => {
+                return Ok(Limit::Exists);
+            }
+            Ok(_) => LinkError::Undecided,
+            Err(error @ LightError::Failed(_)) => error.into(),
+            Err(error) => return Err(error.into()),
+        };
+
+        match self.read_shard(&[(bucket.into(), 0)]).as_deref() {
+            Some([None]) => Ok(Limit::Deleted),
+            _ => Err(error),
+        }
+    }
+
+    fn charge(&self, link: &mut LimitLink, batch: &[(Box<[u8]>, u32)]) -> Result<(), LinkError> {
+        let usage: Option<Vec<_>> = self.read_shard(batch).and_then(|it| it.into_iter().collect());
+        let Some(usage) = usage else {
+            // The sidecar has no view yet, or is about to end.
+            batch.iter().for_each(|(bucket, tokens)| self.unreported.add(bucket, *tokens));
+            return Err(LinkError::NoBucket);
+        };
+
+        let mut calls = Vec::new();
+        for ((bucket, _), charges) in batch.iter().zip(usage) {
+            calls.extend(charges.into_iter().map(|charge| call_of(bucket, charge)));
+        }
+
+        for part in calls.chunks(MAX_BATCH) {
+            link.decide_once(part)?;
+        }
+        Ok(())
+    }
+
+    /// The result of [`Command::Unexpired`]; `None` if the shard does not respond.
+    fn read_shard(&self, batch: &[(Box<[u8]>, u32)]) -> Option<Vec<Option<Vec<Operation>>>> {
+        let (sender, reply) = mpsc::sync_channel(1);
+        self.service.send(0, Command::Unexpired(batch.to_vec(), sender));
+        self.shard.wake();
+
+        reply.recv_timeout(SHARD_TIMEOUT).ok()
+    }
+}
