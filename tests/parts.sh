@@ -95,7 +95,7 @@ run_lints() {
 
 run_scripts() {
     step shellcheck shellcheck --severity=warning --external-sources --check-sourced test .ci/run \
-        tests/{quick,setup,select,with-timeout,dependencies,sanitize,sanitize-memory,mutants,previous,arm} \
+        tests/{quick,setup,firewall,select,with-timeout,dependencies,sanitize,sanitize-memory,mutants,previous,arm} \
         tests/pods/cluster tests/black_box/jobs/*.sh \
         packaging/build packaging/pgo/*
     step "shellcheck: guests" shellcheck --severity=warning --external-sources tests/guest/*

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use base::tap::{TapBatch, TapPoll};
 use controlplane::admin::exposition::Page;
-use controlplane::mesh::{INBOUND, SidecarStatus, TrafficByCallee, View};
+use controlplane::mesh::{INBOUND, SidecarSpec, SidecarStatus, TrafficByCallee, View};
 use dataplane::publish::Publisher;
 use dataplane::shard::ShardHandle;
 use documents::light_member::MemberName;
@@ -20,6 +20,8 @@ use crate::node::observe::process;
 /// The sidecar state that its admin port exposes.
 pub(super) struct Status {
     name: MemberName,
+    /// Whether the sidecar depends on the rules that `corelane intercept` installs outside a pod.
+    needs_interception: bool,
     shard: Arc<ShardHandle>,
     waker: Waker,
     served: Publisher<ActiveConfig>,
@@ -63,11 +65,18 @@ impl Pair<'_> {
 }
 
 impl Status {
-    pub(super) fn new(name: MemberName, proxy: &MeshProxy) -> Self {
+    pub(super) fn new(spec: &SidecarSpec, proxy: &MeshProxy) -> Self {
         let unready = Some("waiting for the control plane");
         let gauges = Mutex::new(Gauges { unready, revision: 0, certificate_expiry: 0 });
         let (shard, waker) = (proxy.handle.clone(), proxy.waker.clone());
-        Self { name, shard, waker, served: proxy.served.clone(), gauges }
+        Self {
+            name: spec.name.clone(),
+            needs_interception: spec.is_transparent && spec.token_file.is_none(),
+            shard,
+            waker,
+            served: proxy.served.clone(),
+            gauges,
+        }
     }
 
     pub(super) fn set_unready(&self, reason: Option<&'static str>) {
@@ -147,6 +156,10 @@ fn show_table<S>(page: &mut Page, metrics: &[Metric<S>], stats: &S) {
 }
 
 impl SidecarStatus for Status {
+    fn has_outdated_interception(&self) -> bool {
+        self.needs_interception && super::intercept::is_outdated()
+    }
+
     fn unready(&self) -> Option<&'static str> {
         self.gauges().unready()
     }

@@ -46,7 +46,7 @@ pub(crate) struct SidecarOptions {
     #[arg(long, value_name = "ADDRESS", value_parser = listen_as_in("127.0.0.1:15020"))]
     pub(super) admin: Option<Listen>,
     /// Serve all Services by name, for `corelane intercept`. Opens port 15001, and DNS on port 15053, on
-    /// loopback.
+    /// loopback. With --port it also opens port 15005.
     #[arg(long)]
     transparent: bool,
     /// Connect intercepted callers without an identity to the program on 127.0.0.1, not to the address that

@@ -23,6 +23,7 @@ use crate::node::config::{auth, dns};
 /// The numbers of the IPv4 and IPv6 sockets that dispatch inbound connections to their listeners.
 const INBOUND: [u16; 2] = [0, 3];
 const INTERCEPTED: [u16; 2] = [1, 2];
+const CALLERS: [u16; 2] = [4, 5];
 
 /// The TLS server names under which callers reach an inbound listener.
 fn server_names(spec: &SidecarSpec, view: &View, key: &PortKey) -> Vec<String> {
@@ -76,7 +77,8 @@ impl Routing {
         for (position, socket) in sockets.upstreams.into_iter().enumerate() {
             table.listen(ListenerKey::Planned(PortKey::Upstream(position)), socket);
         }
-        for (number, socket) in INTERCEPTED.into_iter().zip(sockets.intercepted) {
+        let callers = CALLERS.into_iter().zip(sockets.callers);
+        for (number, socket) in INTERCEPTED.into_iter().zip(sockets.intercepted).chain(callers) {
             table.listen(ListenerKey::Dispatcher(number), socket);
         }
         Self {
@@ -92,7 +94,7 @@ impl Routing {
 
     /// Makes the next [`Self::serve`] close the inbound ports, and drain their connections.
     pub(super) fn depart(&mut self) {
-        for number in INBOUND {
+        for number in INBOUND.into_iter().chain(CALLERS) {
             self.proxy.listeners.close(&ListenerKey::Dispatcher(number));
         }
         self.departure = Some(Arc::default());
@@ -172,6 +174,9 @@ impl Routing {
             };
             mesh.roles.insert(*port, role);
         }
+        let callers = DispatchTable { by_port: inbound.by_port.clone(), ..Default::default() };
+        let callers = ListenerRole::Dispatcher(Arc::new(callers));
+        mesh.roles.extend(CALLERS.map(|it| (ListenerTable::dispatcher_port(it), callers.clone())));
         let (inbound, outbound) = (Arc::new(inbound), Arc::new(outbound));
         let tables = INTERCEPTED.map(|number| (number, outbound.clone())).into_iter();
         for (number, table) in tables.chain(INBOUND.map(|number| (number, inbound.clone()))) {

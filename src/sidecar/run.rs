@@ -160,7 +160,7 @@ fn start(
 
     // Kubernetes replaces the pod instead.
     let requests = spec.token_file.is_none().then(|| Requests::listen(proxy.served.clone(), None));
-    let status = Arc::new(Status::new(spec.name.clone(), &proxy));
+    let status = Arc::new(Status::new(&spec, &proxy));
     let of_agent = sender.clone();
     let report = Box::new(move |event| drop(of_agent.send(Event::Agent(event))));
     let data_dir = options.data_dir.as_deref();
@@ -168,9 +168,8 @@ fn start(
         .map_err(|error| error.to_string())?;
     let usage =
         UsageKeeper::open(data_dir, predecessor.as_mut().and_then(|it| it.unreported.take()));
-    let limit_link =
-        super::limits::start(&proxy, agent.limit_link(), usage.usage.clone())
-            .map_err(|error| error.to_string())?;
+    let limit_link = super::limits::start(&proxy, agent.limit_link(), usage.usage.clone())
+        .map_err(|error| error.to_string())?;
     let names = Names::new(Vec::new(), Box::new(move || drop(sender.send(Event::Names))));
 
     let announce = |line: &str| match access_log::is_stdout(options.access_log.as_deref()) {

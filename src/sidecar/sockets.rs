@@ -5,7 +5,9 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
 use controlplane::mesh::{ADMIN_PORT, INBOUND_PORT, OUTBOUND_PORT, SidecarSpec};
+use driver::address_swap::CALLER_PORT;
 use driver::net::{listen_on, listen_once};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with, sockopt};
 
 use super::options::SidecarOptions;
 use crate::node::options::Listen;
@@ -20,6 +22,8 @@ pub(super) struct ProxySockets {
     pub(super) inbound: Option<TcpListener>,
     /// The listener for intercepted inbound IPv6 connections.
     pub(super) inbound_v6: Option<TcpListener>,
+    /// The listeners for intercepted callers, whose addresses the program gets to see.
+    pub(super) callers: Vec<TcpListener>,
     /// One listener for each `--upstream`.
     pub(super) upstreams: Vec<TcpListener>,
     /// The listeners for intercepted outbound connections.
@@ -94,6 +98,41 @@ fn listen_inbound(options: &SidecarOptions, spec: &SidecarSpec) -> Result<TcpLis
     }
 }
 
+/// Binds `address` without listening, so that no other program can listen there.
+fn reserve(address: SocketAddr) -> std::io::Result<TcpListener> {
+    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let fd = socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    if address.is_ipv6() {
+        sockopt::set_ipv6_v6only(&fd, true)?;
+    }
+
+    // The port may still have connections of an earlier sidecar.
+    sockopt::set_socket_reuseaddr(&fd, true)?;
+    rustix::net::bind(&fd, &address)?;
+    sockopt::set_socket_reuseaddr(&fd, false)?;
+    Ok(fd.into())
+}
+
+/// Opens the port for intercepted callers. With `--expose-loopback` it has no listener, so that the
+/// table sends them to the inbound port instead.
+fn listen_for_callers(
+    binder: &mut Binder<'_>,
+    spec: &SidecarSpec,
+) -> Result<Vec<TcpListener>, String> {
+    let bind = |address: SocketAddr| match address {
+        _ if spec.exposes_loopback => reserve(address)
+            .map_err(|error| format!("--transparent: cannot bind {address}: {error}")),
+        SocketAddr::V4(_) => listen("--transparent", address),
+        SocketAddr::V6(_) => listen_once(address),
+    };
+
+    let v4 = binder.open("callers", || bind((Ipv4Addr::UNSPECIFIED, CALLER_PORT).into()))?;
+    // The machine may have no IPv6.
+    let v6 = binder.open("callers v6", || bind((Ipv6Addr::UNSPECIFIED, CALLER_PORT).into()));
+
+    Ok([v4].into_iter().chain(v6).filter(|_| !spec.exposes_loopback).collect())
+}
+
 impl Sockets {
     /// Binds all sockets of the sidecar that are not `inherited`.
     ///
@@ -160,7 +199,7 @@ impl Sockets {
                 address => address.unwrap_or(bound),
             });
 
-        if spec.is_transparent && bound.is_some_and(|it| it.port() != INBOUND_PORT) {
+        if spec.exposes_loopback && bound.is_some_and(|it| it.port() != INBOUND_PORT) {
             tracing::warn!(
                 "`corelane intercept --port` redirects to port {INBOUND_PORT}, but --inbound has \
                  another port, so intercepted callers do not reach this sidecar"
@@ -177,7 +216,13 @@ impl Sockets {
             None
         };
 
-        let proxy = ProxySockets { inbound, inbound_v6, upstreams, intercepted };
+        let callers = if spec.is_transparent && !spec.ports.is_empty() {
+            listen_for_callers(&mut binder, spec)?
+        } else {
+            Vec::new()
+        };
+
+        let proxy = ProxySockets { inbound, inbound_v6, callers, upstreams, intercepted };
         Ok(Self { proxy, admin, dns, advertised, described, shared: binder.shared })
     }
 }

@@ -5,6 +5,8 @@ export PATH=/bin
 source /checks.sh
 # shellcheck source=tests/guest/keys.sh
 source /keys.sh
+# shellcheck source=tests/guest/interception.sh
+source /interception.sh
 
 readonly LOG=/tmp/node.log
 
@@ -172,6 +174,8 @@ main() {
             check "$KERNEL::$FILE_SYSTEM::$driver::$name" with_new_data $name
         done
     done
+    # Last, since it needs a kernel that has not loaded netfilter's modules yet.
+    check "$KERNEL::$FILE_SYSTEM::$driver::interception" with_new_data interception
     summarize
 }
 

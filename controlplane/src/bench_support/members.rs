@@ -89,6 +89,7 @@ async fn poll(
             version: view.version,
             checksum: view.checksum,
             clock_ms: None,
+            has_outdated_interception: false,
         };
         match client
             .call_json::<Update>(calls::POLL, &poll, POLL_TIME + Duration::from_secs(2))

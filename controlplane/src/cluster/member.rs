@@ -139,6 +139,7 @@ pub(super) struct Member {
     pub(super) paired_cluster: super::light::PairedCluster,
     pub(super) expiring_tokens: super::light::ExpiringTokens,
     pub(super) skewed_clocks: super::light::SkewedClocks,
+    pub(super) outdated_interception: super::light::OutdatedInterception,
     pub(super) served_acme: super::acme::ServedVersion,
 }
 
@@ -199,6 +200,7 @@ impl Member {
             sees_second_source: lock(&self.second_source).exists(std::time::Instant::now()),
             expiring_tokens: self.expiring_tokens.in_use(std::time::Instant::now()),
             skewed_sidecars: self.skewed_clocks.current(std::time::Instant::now()),
+            outdated_interception: self.outdated_interception.current(std::time::Instant::now()),
             host_address,
             instance: self.instance,
             feature_level: LEVEL,

@@ -73,6 +73,9 @@ pub(crate) struct Report {
     /// The services with a connected sidecar whose clock is wrong; see [`NodeStatus`].
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) skewed_sidecars: BTreeMap<String, i64>,
+    /// The services with a connected sidecar behind outdated rules; see [`NodeStatus`].
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) outdated_interception: BTreeMap<String, std::net::IpAddr>,
 }
 
 /// The local state from which this node builds its status [`Report`] for the leader.
@@ -241,6 +244,7 @@ impl MemberReports {
             status.zone = contact.report.zone.clone();
             status.expiring_tokens = contact.report.expiring_tokens.clone();
             status.skewed_sidecars = contact.report.skewed_sidecars.clone();
+            status.outdated_interception = contact.report.outdated_interception.clone();
             status.clock_offset_ms = contact.offsets.notable();
             status.certified_until_ms = Some(contact.report.certified_until_ms);
             status.log_blocked_seconds = Some(contact.report.log_blocked_seconds)

@@ -258,6 +258,7 @@ impl Cluster {
             paired_cluster: light::PairedCluster::default(),
             expiring_tokens: light::ExpiringTokens::default(),
             skewed_clocks: light::SkewedClocks::default(),
+            outdated_interception: light::OutdatedInterception::default(),
             served_acme: acme::ServedVersion::default(),
         });
         let (own, state) = (saved.identity.node, replicated.clone());

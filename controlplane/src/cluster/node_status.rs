@@ -68,6 +68,10 @@ pub struct NodeStatus {
     /// seconds by which it is ahead.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub skewed_sidecars: BTreeMap<String, i64>,
+    /// The services with a sidecar whose machine lacks the current rules of `corelane intercept`, each
+    /// with the address of one such machine.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub outdated_interception: BTreeMap<String, std::net::IpAddr>,
     /// On the leader, the services that have only sidecars which no longer call, each with their number.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub lost_instances: BTreeMap<String, usize>,

@@ -23,6 +23,10 @@ pub trait SidecarStatus: Send + Sync + 'static {
     fn poll_tap(&self, _poll: &TapPoll) -> TapBatch {
         TapBatch::default()
     }
+    /// Whether the sidecar's machine lacks the current rules of `corelane intercept`. May block briefly.
+    fn has_outdated_interception(&self) -> bool {
+        false
+    }
 }
 
 pub(super) async fn serve(listener: TcpListener, status: Arc<dyn SidecarStatus>, prober: Prober) {

@@ -302,6 +302,7 @@ impl Poller {
             traffic,
             tapped,
             clock_ms: Some(raft::now_ms()),
+            has_outdated_interception: self.status.has_outdated_interception(),
         };
         let mut update: Update =
             self.client.call_json(calls::POLL, &poll, POLL_TIME + CALL_TIMEOUT).await?;

@@ -190,6 +190,9 @@ pub struct Poll {
     /// The sidecar's clock in Unix milliseconds; `None` from older releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub clock_ms: Option<u64>,
+    /// Whether the sidecar's machine lacks the current rules of `corelane intercept`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_outdated_interception: bool,
 }
 
 /// The response to a long poll: the parts of the view that have changed.

@@ -1,6 +1,7 @@
 //! Tests of the service mesh: real sidecars between unmodified programs.
 
 mod clusters;
+mod firewalls;
 mod identity;
 mod lifecycle;
 mod machines;

@@ -1,7 +1,8 @@
 //! A program gets the same DNS responses with interception as without.
 
-use std::net::UdpSocket;
+use std::net::{SocketAddr, UdpSocket};
 use std::process::Command;
+use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
 use support::http_node::Folder;
@@ -21,23 +22,27 @@ const SERVERS: [(&str, u8, Duration); 3] = [
     ("127.0.53.3", NXDOMAIN, Duration::ZERO),
 ];
 
-/// Responds to two queries: the direct one, and the intercepted one.
-fn start_server(ip: &str, code: u8, delay: Duration) {
+/// Responds to up to three queries, and returns the client of each.
+fn start_server(ip: &str, code: u8, delay: Duration) -> Receiver<SocketAddr> {
     let socket = UdpSocket::bind((ip, 53)).expect("bind");
+    let (sender, clients) = mpsc::channel();
+
     std::thread::spawn(move || {
-        for _ in 0..2 {
+        for _ in 0..3 {
             let mut message = [0; 512];
             let (len, client) = socket.recv_from(&mut message).expect("a query");
             message[2..4].copy_from_slice(&[0x81, 0x80 | code]);
+            let _ = sender.send(client);
 
             std::thread::sleep(delay);
             socket.send_to(&message[..len], client).expect("a response");
         }
     });
+    clients
 }
 
-fn ask(ip: &str) -> Vec<u8> {
-    let socket = UdpSocket::bind("0.0.0.0:0").expect("bind");
+fn ask(ip: &str, own_port: u16) -> Vec<u8> {
+    let socket = UdpSocket::bind(("0.0.0.0", own_port)).expect("bind");
     socket.set_read_timeout(Some(LIMIT * BUSY)).expect("a timeout");
     socket.connect((ip, 53)).and_then(|()| socket.send(QUERY)).expect("a query");
 
@@ -65,13 +70,18 @@ fn each_query_goes_to_the_server_that_the_program_has_chosen() {
     machines.enter(0);
     let options = Options::default().arg("--data-dir").arg(dir.path("node").to_string_lossy());
     let node = Node::start_with(options.arg("--peer").arg(format!("{}:7900", address(0))));
-    SERVERS.into_iter().for_each(|(ip, code, delay)| start_server(ip, code, delay));
-    let direct = SERVERS.map(|(ip, ..)| ask(ip));
+    let [.., clients] = SERVERS.map(|(ip, code, delay)| start_server(ip, code, delay));
+    let direct = SERVERS.map(|(ip, ..)| ask(ip, 5353));
 
     let user = ["setpriv", "--reuid", "1337", "--regid", "1337", "--clear-groups"];
     let token = service_token(&node, "web");
     let _sidecar = Sidecar::spawn_by(with_resolv_conf(&user), &token, "--transparent").ready();
     tools::must(with_resolv_conf(&[]).args(["intercept", "--user", "1337"]), LIMIT);
 
-    assert_eq!(SERVERS.map(|(ip, ..)| ask(ip)), direct);
+    assert_eq!(SERVERS.map(|(ip, ..)| ask(ip, 0)), direct);
+
+    // A query from a port that the sidecar has just used is intercepted, too.
+    let sidecar = clients.try_iter().last().expect("the sidecar's query");
+    ask(SERVERS[2].0, sidecar.port());
+    assert_ne!(clients.try_recv().expect("a query"), sidecar);
 }

@@ -15,6 +15,7 @@ mod expiring_tokens;
 mod feed;
 mod leases;
 mod linked;
+mod outdated_interception;
 mod registrar;
 mod remotes;
 mod server;
@@ -35,6 +36,7 @@ pub use admin::{
 pub(super) use expiring_tokens::ExpiringTokens;
 pub(super) use leases::Leases;
 pub use linked::LinkedCluster;
+pub(super) use outdated_interception::OutdatedInterception;
 pub(super) use server::start;
 pub use shared_limits::{CallCompletion, RemoteLimits};
 pub(super) use skewed_clocks::SkewedClocks;

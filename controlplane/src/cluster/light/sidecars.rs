@@ -37,6 +37,10 @@ impl Session<'_> {
             let clocks = &self.server.member.skewed_clocks;
             clocks.record_poll(&self.claims.name, seconds_ahead, start.into_std());
         }
+        if poll.has_outdated_interception {
+            let outdated = &self.server.member.outdated_interception;
+            outdated.record_poll(&self.claims.name, self.from, start.into_std());
+        }
 
         let mut is_awaited = match &mut poll.instance {
             Some(instance) => self.register(instance).await?,

@@ -11,9 +11,9 @@ use crate::cluster::member::lock;
 /// Largest difference that is not reported. Certificates tolerate about a day.
 const MAX_SKEW_SECONDS: u64 = 3_600;
 /// How long a sidecar counts after its last poll. Sidecars poll at least every 3 s.
-const POLL_LIFETIME: Duration = Duration::from_secs(10);
+pub(super) const POLL_LIFETIME: Duration = Duration::from_secs(10);
 /// Maximum number of services in a report.
-const MAX_SERVICES: usize = 20;
+pub(super) const MAX_SERVICES: usize = 20;
 
 #[derive(Debug)]
 struct Skew {

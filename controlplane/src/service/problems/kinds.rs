@@ -76,6 +76,7 @@ kinds! {
     COPIES_IN_ONE_ZONE "copies_in_one_zone" Warning: "Stop a replica in that zone until a spare has replaced it, which takes 30 s. Then start it again.";
     SIDECARS_CUT_OFF "sidecars_cut_off" Warning: "Start the sidecars, or repair their network to the peer ports before their certificates expire. If the service is gone for good, run `corelane cluster revoke NAME`.";
     SIDECAR_CLOCK_SKEW "sidecar_clock_skew" Warning: "Synchronize the clocks of the sidecar's machine and of the node with NTP.";
+    INTERCEPTION_OUTDATED "interception_outdated" Warning: "Run `corelane intercept` of this release on that machine, with the sidecar's --user. If it warns, upgrade the kernel or nftables.";
     CREDENTIAL_EXPIRING "credential_expiring" Warning: "Restart the sidecars or workers with a new token from `corelane cluster token`.";
     USAGE_MISSING "usage_missing" Warning: "List all fields with a number of tokens in chargeAfter.jsonField, or set chargeAfter.default, which may be 0.";
     SHARED_LIMIT_DIFFERS "shared_limit_differs" Warning: "Give the limit the same name, algorithm, period and timeZone in all clusters, and list each of them in the others' sharedWith.";

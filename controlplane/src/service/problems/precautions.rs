@@ -1,5 +1,5 @@
 //! The problems that do no harm yet: copies that share a zone, sidecars that are cut off or have a
-//! wrong clock, and credentials that expire soon.
+//! wrong clock or outdated rules, and credentials that expire soon.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,6 +22,7 @@ pub(super) fn problems(nodes: &[NodeStatus], now: u64) -> Vec<Problem> {
     let mut problems = crowded_zones(&running);
     problems.extend(lost_services(&running));
     problems.extend(running.iter().flat_map(|node| skewed_sidecars(node)));
+    problems.extend(outdated_interception(&running));
     problems.extend(expiring_tokens(&running, now));
     problems.extend(running.iter().filter_map(|node| expiring_certificate(node, now)));
 
@@ -79,6 +80,19 @@ fn skewed_sidecars(node: &NodeStatus) -> impl Iterator<Item = Problem> {
 
         let problem = kinds::SIDECAR_CLOCK_SKEW.problem(format!("Service {service}"), cause);
         Problem { nodes: vec![node.name.clone()], ..problem }
+    })
+}
+
+fn outdated_interception(nodes: &[&NodeStatus]) -> impl Iterator<Item = Problem> {
+    let machines: BTreeMap<_, _> =
+        nodes.iter().flat_map(|node| &node.outdated_interception).collect();
+
+    machines.into_iter().map(|(service, address)| {
+        let cause = format!(
+            "the sidecar at {address} runs behind the interception table of release 0.5.0, or \
+             behind none, so callers without an identity can bypass the firewall or its policies"
+        );
+        kinds::INTERCEPTION_OUTDATED.problem(format!("Service {service}"), cause)
     })
 }
 

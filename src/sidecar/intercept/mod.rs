@@ -1,18 +1,20 @@
-//! `corelane intercept`: one nftables table that redirects a network namespace to its sidecar.
+//! `corelane intercept`: installs the nftables rules that redirect a network namespace to its sidecar.
+
+mod probe;
+mod table;
 
 use std::io::{self, Write};
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::process::{Command, Stdio};
 
 use clap::Args;
-use controlplane::mesh::{ADMIN_PORT, INBOUND_PORT, OUTBOUND_PORT, PortRanges, chosen_server_mark};
+use controlplane::mesh::PortRanges;
 use serde::{Deserialize, Serialize};
 
-use super::sockets::DNS_PORT;
+pub(super) use self::probe::is_outdated;
+use self::table::Tables;
 use crate::stdout::print_text;
 
-const TABLE: &str = "inet corelane";
-const VIRTUAL_NETWORK: Ipv4Addr = Ipv4Addr::new(240, 240, 0, 0);
 /// Paths to try for `nft`. `/usr/sbin` is often missing from the `PATH` of `sudo` or of a service.
 const NFT_PROGRAMS: [&str; 3] = ["nft", "/usr/sbin/nft", "/sbin/nft"];
 
@@ -81,16 +83,17 @@ pub(crate) fn run(options: &InterceptOptions) -> Result<(), String> {
     let servers =
         if options.rules.no_dns { Vec::new() } else { controlplane::mesh::name_servers() };
     let servers: Vec<_> = servers.iter().map(|it| it.ip()).collect();
-    // Declaring the table first lets the deletion succeed if there was none.
-    let mut script = format!("table {TABLE}\ndelete table {TABLE}\n");
-    script.extend(table(&options.rules, &servers).filter(|_| !options.remove));
+
+    let tables = Tables::new(&options.rules, &servers).filter(|_| !options.remove);
     if options.print {
-        return print_text(&script);
+        return print_text(&tables.map_or_else(table::removal, |tables| tables.preferred()));
     }
-    run_nft(&script).map_err(|error| error.to_string())?;
-    if options.remove {
+    let Some(tables) = tables else {
+        run_nft(&table::removal()).map_err(|error| error.to_string())?;
         return print_text("the rules are removed\n");
-    }
+    };
+    install(&tables).map_err(|error| error.to_string())?;
+
     // The kernel looks for a route before the rules redirect a packet.
     let needed = servers.iter().copied().chain([IpAddr::V4(Ipv4Addr::new(240, 240, 0, 1))]);
     for address in needed.filter(|address| address.is_ipv4() && !has_route(*address)) {
@@ -101,10 +104,25 @@ pub(crate) fn run(options: &InterceptOptions) -> Result<(), String> {
     print_text("the rules are installed; `corelane intercept --remove` removes them\n")
 }
 
-/// Installs the rules in the current thread's network namespace, unless it has rules already.
+/// Installs the preferred tables, or else the plain redirect. Without any table no policy would apply.
+fn install(tables: &Tables<'_>) -> Result<(), NftError> {
+    let reason = match run_nft(&tables.preferred()) {
+        Err(NftError::Refused(reason)) => reason,
+        outcome => return outcome,
+    };
+
+    run_nft(&tables.plain_redirect())?;
+    eprintln!(
+        "warning: the kernel or nft lacks a part of the rules, so those of release 0.5.0 are \
+         installed. With them, callers of --port bypass the firewall's rules for that port, the \
+         program sees them at its own address, and some DNS lookups fail. nft has said:\n{reason}"
+    );
+    Ok(())
+}
+
+/// Installs the rules of a pod in the current thread's network namespace, unless it has rules already.
 pub(super) fn install_once(rules: &Rules) -> Result<(), NftError> {
-    let script = format!("create table {TABLE}\n{}", table(rules, &[]).unwrap_or_default());
-    match run_nft(&script) {
+    match run_nft(&table::creation(rules)) {
         Err(NftError::Refused(message)) if message.contains("File exists") => Ok(()),
         outcome => outcome,
     }
@@ -113,71 +131,6 @@ pub(super) fn install_once(rules: &Rules) -> Result<(), NftError> {
 fn has_route(address: IpAddr) -> bool {
     // Connecting a UDP socket sends nothing.
     UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).and_then(|it| it.connect((address, 9))).is_ok()
-}
-
-/// The redirect table in the syntax of `nft -f`; `None` if `options` has no user.
-fn table(options: &Rules, name_servers: &[IpAddr]) -> Option<String> {
-    let mut output = vec![format!("meta skuid {} return", options.user?)];
-    for server in name_servers {
-        let family = if server.is_ipv4() { "ip" } else { "ip6" };
-        output.push(format!("{family} daddr {server} udp dport 53 redirect to :{DNS_PORT}"));
-    }
-    output.push(format!(
-        "ip daddr {VIRTUAL_NETWORK}/16 meta l4proto tcp redirect to :{OUTBOUND_PORT}"
-    ));
-    if options.all {
-        output.extend(skip(&options.skip_outbound_ports));
-        output
-            .push(format!("fib daddr type != local meta l4proto tcp redirect to :{OUTBOUND_PORT}"));
-    }
-    let inbound =
-        |port| format!("fib daddr type local tcp dport {port} redirect to :{INBOUND_PORT}");
-    let chain = |hook: &str, rules: Vec<String>| {
-        let rules: String = rules.iter().map(|rule| format!("    {rule}\n")).collect();
-        format!(
-            "  chain {hook} {{\n    type nat hook {hook} priority -100; policy accept;\n{rules}  }}\n"
-        )
-    };
-    let mut input: Vec<_> = options.port.iter().map(inbound).collect();
-    if options.all_ports {
-        input.push(format!("tcp dport {{ {INBOUND_PORT}, {ADMIN_PORT} }} return"));
-        input.extend(skip(&options.skip_inbound_ports));
-        input.push(format!("fib daddr type local meta l4proto tcp redirect to :{INBOUND_PORT}"));
-    }
-    let prerouting = chain("prerouting", input);
-    let postrouting = mark_name_servers(name_servers);
-    Some(format!("table {TABLE} {{\n{}{prerouting}{postrouting}}}\n", chain("output", output)))
-}
-
-/// Builds the chain that tells the sidecar to which server a redirected query was sent. IPv6 has no
-/// spare loopback addresses for that.
-fn mark_name_servers(name_servers: &[IpAddr]) -> String {
-    let mark = |(index, server): (u8, &IpAddr)| {
-        let source = chosen_server_mark(index);
-        format!(
-            "    ct status dnat ct original ip daddr {server} udp dport {DNS_PORT} snat ip to {source}\n"
-        )
-    };
-    let servers = (0..=u8::MAX).zip(name_servers).filter(|(_, server)| server.is_ipv4());
-    let rules: String = servers.map(mark).collect();
-
-    // A single server needs no mark.
-    if name_servers.len() < 2 || rules.is_empty() {
-        return String::new();
-    }
-    format!(
-        "  chain postrouting {{\n    type nat hook postrouting priority 100; policy accept;\n{rules}  }}\n"
-    )
-}
-
-/// Builds the nft rules that exempt `ports` from interception: one per range, since nft rejects a
-/// set with overlapping ranges.
-fn skip(ports: &Option<PortRanges>) -> impl Iterator<Item = String> {
-    let ranges = ports.iter().flat_map(PortRanges::ranges);
-    ranges.map(|range| match range.into_inner() {
-        (first, last) if first == last => format!("tcp dport {first} return"),
-        (first, last) => format!("tcp dport {first}-{last} return"),
-    })
 }
 
 /// Applies a script as one transaction.
