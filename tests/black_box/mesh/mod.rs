@@ -2,6 +2,7 @@
 
 mod clusters;
 mod echo_streams;
+mod firewalls;
 mod identity;
 mod lifecycle;
 mod machines;
