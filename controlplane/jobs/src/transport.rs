@@ -119,8 +119,12 @@ impl Transport for NodeTransport {
         self.shared.lead_changed(&lead).await;
     }
 
+    async fn limits_outdated(&self) {
+        crate::TASK_MEMORY.offer_outdated().await;
+    }
+
     async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<Channel, ProtocolError> {
-        let offer = crate::TASK_MEMORY.offer();
+        let offer = crate::TASK_MEMORY.report_offer();
         let memory_limit = offer.map(|offer| self.shared.task_usage().memory() as u64 + offer);
         let heartbeat =
             Heartbeat { disk_limit: self.shared.disk.limit(), memory_limit, ..heartbeat };

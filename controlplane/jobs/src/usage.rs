@@ -19,6 +19,8 @@ pub struct JobUsage {
     pub task_memory: u64,
     /// The requests with new tasks that were refused for lack of memory.
     pub refused_tasks: JobRefusals,
+    /// The node whose memory has caused the latest of them, if that is another one.
+    pub node_lacking_memory: Option<u64>,
     /// The approximate memory of the active runs and of the history.
     pub history_bytes: u64,
     /// The disk space of the logs.
@@ -67,6 +69,7 @@ impl JobService {
         let output = &self.shared.output_space;
         let commands = &self.shared.commands;
         let (attempt_descriptors, delayed_attempts) = descriptor_share::usage();
+        let refusal = TASK_MEMORY.latest_refusal();
 
         JobUsage {
             attempt_descriptors,
@@ -74,10 +77,8 @@ impl JobService {
             task_bytes: tasks.bytes as u64,
             max_task_bytes: Usage::default_max().bytes as u64,
             task_memory: tasks.memory() as u64,
-            refused_tasks: JobRefusals {
-                count: TASK_MEMORY.refusals(),
-                job: TASK_MEMORY.largest_job(),
-            },
+            refused_tasks: JobRefusals { count: TASK_MEMORY.refusals(), job: refusal.largest_job },
+            node_lacking_memory: refusal.lacking_node.map(|node| node.0),
             history_bytes: self.shared.history_bytes() as u64,
             disk: self.shared.disk.usage(),
             output_bytes: output.bytes(),

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use documents::schedule::JobName;
+use tokio::sync::Notify;
 
 use super::{TaskError, Usage};
 use crate::job_state::lock;
@@ -24,8 +25,10 @@ const LIMIT_LIFETIME: Duration = Duration::from_secs(10);
 pub static TASK_MEMORY: TaskMemory = TaskMemory {
     share: AtomicU64::new(u64::MAX),
     room: AtomicU64::new(u64::MAX),
+    reported_room: AtomicU64::new(u64::MAX),
+    room_shrunk: Notify::const_new(),
     refusals: AtomicU64::new(0),
-    largest_job: Mutex::new(None),
+    latest_refusal: Mutex::new(Refusal { largest_job: None, lacking_node: None }),
 };
 
 /// The type of [`TASK_MEMORY`].
@@ -34,9 +37,20 @@ pub struct TaskMemory {
     share: AtomicU64,
     /// The bytes that the node has left for data that stays; `u64::MAX` while they are ample.
     room: AtomicU64,
+    /// The room of which the latest heartbeat has offered a part.
+    reported_room: AtomicU64,
+    room_shrunk: Notify,
     refusals: AtomicU64,
-    /// The job that held the most at the latest refusal.
-    largest_job: Mutex<Option<JobName>>,
+    latest_refusal: Mutex<Refusal>,
+}
+
+/// The cause of a refusal of new tasks.
+#[derive(Clone, Debug)]
+pub(crate) struct Refusal {
+    /// The job that held the most.
+    pub(crate) largest_job: Option<JobName>,
+    /// The member that lacked room, if that was another node.
+    pub(crate) lacking_node: Option<WorkerId>,
 }
 
 impl TaskMemory {
@@ -47,7 +61,24 @@ impl TaskMemory {
 
     /// Sets the bytes that the node has left for data that stays. `None` while they are ample.
     pub fn set_room(&self, bytes: Option<u64>) {
-        self.room.store(bytes.unwrap_or(u64::MAX), Relaxed);
+        let room = bytes.unwrap_or(u64::MAX);
+        self.room.store(room, Relaxed);
+
+        // The scheduler may fill half of the reported room, so it must hear before that is gone.
+        if room < self.reported_room.load(Relaxed) / 4 * 3 {
+            self.room_shrunk.notify_one();
+        }
+    }
+
+    /// Like [`Self::offer`], for a heartbeat to the scheduler.
+    pub(crate) fn report_offer(&self) -> Option<u64> {
+        self.reported_room.store(self.room.load(Relaxed), Relaxed);
+        self.offer()
+    }
+
+    /// Returns once other consumers have taken a quarter of the room of the latest heartbeat.
+    pub(crate) async fn offer_outdated(&self) {
+        self.room_shrunk.notified().await;
     }
 
     pub(super) fn share(&self) -> u64 {
@@ -61,17 +92,21 @@ impl TaskMemory {
         (room != u64::MAX).then_some(room / ROOM_DIVISOR)
     }
 
-    pub(super) fn count_refusal(&self, largest_job: Option<&JobName>) {
+    pub(super) fn count_refusal(
+        &self,
+        largest_job: Option<&JobName>,
+        lacking_node: Option<WorkerId>,
+    ) {
         self.refusals.fetch_add(1, Relaxed);
-        *lock(&self.largest_job) = largest_job.cloned();
+        *lock(&self.latest_refusal) = Refusal { largest_job: largest_job.cloned(), lacking_node };
     }
 
     pub(crate) fn refusals(&self) -> u64 {
         self.refusals.load(Relaxed)
     }
 
-    pub(crate) fn largest_job(&self) -> Option<JobName> {
-        lock(&self.largest_job).clone()
+    pub(crate) fn latest_refusal(&self) -> Refusal {
+        lock(&self.latest_refusal).clone()
     }
 }
 
@@ -101,7 +136,7 @@ impl MemberLimits {
             return Ok(());
         };
 
-        TASK_MEMORY.count_refusal(Some(job));
+        TASK_MEMORY.count_refusal(Some(job), Some(node));
         Err(TaskError::MemberOutOfMemory { node, used })
     }
 }

@@ -376,7 +376,7 @@ impl Admission {
         }
         let (used, max) =
             (table.of(job).map(JobTasks::usage).unwrap_or_default(), Usage::max_of(spec));
-        let count_refusal = || TASK_MEMORY.count_refusal(table.largest_job());
+        let count_refusal = || TASK_MEMORY.count_refusal(table.largest_job(), None);
 
         match () {
             () if rows.is_empty() => Ok(Self { runs, rows: None, added }),
@@ -387,7 +387,7 @@ impl Admission {
             () if !used.has_room(added, max) => {
                 // A job's own limit is no shortage of the node.
                 if spec.active.max_tasks.or(spec.active.max_task_bytes).is_none() {
-                    TASK_MEMORY.count_refusal(Some(job));
+                    TASK_MEMORY.count_refusal(Some(job), None);
                 }
                 Err(TaskError::JobFull { job: job.clone(), used, max })
             }

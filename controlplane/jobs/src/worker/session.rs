@@ -39,6 +39,10 @@ pub(crate) trait Transport {
     async fn connect(&self) -> Result<(), ProtocolError>;
     /// Returns when the selected scheduler is known to be replaced.
     async fn scheduler_changed(&self);
+    /// Returns when the limits in the latest heartbeat are too high to wait for the next one.
+    async fn limits_outdated(&self) {
+        std::future::pending::<()>().await;
+    }
     async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<Channel, ProtocolError>;
     async fn poll(&self, poll: Poll) -> Result<Vec<Order>, ProtocolError>;
     /// The further time that a worker without attempts waits after `error`. It leaves the nodes to the
@@ -101,12 +105,19 @@ impl<T: Transport> Worker<T> {
         loop {
             let deadline = self.acknowledged.get() + T::HEARTBEAT_INTERVAL;
             let was_draining = self.transport.is_draining();
-            while self.results.borrow().is_empty()
-                && self.chunks.borrow().is_empty()
-                && self.transport.is_draining() == was_draining
-                && tokio::time::timeout_at(deadline, self.changed.notified()).await.is_ok()
-            {
+            let idle = async {
+                while self.results.borrow().is_empty()
+                    && self.chunks.borrow().is_empty()
+                    && self.transport.is_draining() == was_draining
+                    && tokio::time::timeout_at(deadline, self.changed.notified()).await.is_ok()
+                {
+                }
+            };
+            tokio::select! {
+                () = idle => {}
+                () = self.transport.limits_outdated() => {}
             }
+
             match self.send_heartbeat(Some(channel), false).await {
                 Ok(_) | Err(ProtocolError::Busy) => {}
                 Err(error) => return Err(error),
