@@ -50,6 +50,9 @@ pub enum VerifyError {
     /// The dump has failed.
     #[error(transparent)]
     Dump(#[from] DumpError),
+    /// The node has no room to decode a value.
+    #[error("it has too little free memory to read its largest value")]
+    NoRoom,
     /// The dump does not decode.
     #[error("its keys cannot be decoded")]
     Undecodable,

@@ -4,6 +4,7 @@
 
 #![forbid(unsafe_code)]
 
+use std::cell::Cell;
 use std::io::{self, Cursor, Read};
 use std::sync::Arc;
 use std::thread::sleep;
@@ -11,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use driver::Waker;
 use replication::verification::SlotDigests;
+use shards::room::{self, Need};
 use store::DumpChunk;
 use store::journal::SlotRange;
 use store::rdb::{Envelope, RdbError, RdbReader};
@@ -25,6 +27,8 @@ const MARKER_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const COLLECT_TIMEOUT: Duration = Duration::from_secs(35);
 /// The pause after each step of a shard. A step has about 100 keys, or 64 KiB of a large value.
 const STEP_PAUSE: Duration = Duration::from_micros(400);
+/// The memory of a value while it is decoded, as a multiple of its bytes in the dump.
+const DECODING_FACTOR: usize = 2;
 
 /// One verification of a range of slots on this node.
 #[derive(Clone, Copy, Debug)]
@@ -89,7 +93,8 @@ impl Verifier<'_> {
         loop {
             unread_slots = unread_slots.saturating_sub(first.own_slots);
 
-            let file = DumpFile::new(*self, shard, &first.chunk, deadline);
+            let held_bytes = Cell::new(0);
+            let file = DumpFile::new(*self, shard, &first.chunk, deadline, &held_bytes);
             add_entries(file, &mut digests).map_err(|error| match error {
                 RdbError::Io(error) => error.downcast().unwrap_or(VerifyError::Undecodable),
                 _ => VerifyError::Undecodable,
@@ -119,11 +124,19 @@ impl Verifier<'_> {
 }
 
 fn add_entries(file: DumpFile<'_>, digests: &mut SlotDigests) -> Result<(), RdbError> {
+    let held_bytes = file.held_bytes;
     let mut reader = RdbReader::new(file)?;
-    while let Some(entry) = reader.next_entry()? {
+
+    loop {
+        let entry = reader.next_entry_by_items(|item| {
+            digests.add_items(&item);
+            held_bytes.set(0);
+        })?;
+        let Some(entry) = entry else { return Ok(()) };
+
         digests.add(&entry);
+        held_bytes.set(0);
     }
-    Ok(())
 }
 
 /// One shard's dump as an RDB file. Reading it fetches the chunks.
@@ -134,14 +147,23 @@ struct DumpFile<'a> {
     /// `None` after the last chunk.
     envelope: Option<Envelope>,
     unread: Cursor<Vec<u8>>,
+    /// The bytes that have been fetched since the reader has last finished an item or an entry.
+    held_bytes: &'a Cell<usize>,
 }
 
 impl<'a> DumpFile<'a> {
-    fn new(verifier: Verifier<'a>, shard: usize, first: &DumpChunk, deadline: Instant) -> Self {
+    fn new(
+        verifier: Verifier<'a>,
+        shard: usize,
+        first: &DumpChunk,
+        deadline: Instant,
+        held_bytes: &'a Cell<usize>,
+    ) -> Self {
         let mut header = Vec::new();
         let envelope = Some(Envelope::begin(true, &mut header));
 
-        let mut file = Self { verifier, shard, deadline, envelope, unread: Cursor::new(header) };
+        let mut file =
+            Self { verifier, shard, deadline, envelope, unread: Cursor::new(header), held_bytes };
         file.append(first);
         file
     }
@@ -163,6 +185,11 @@ impl<'a> DumpFile<'a> {
 
         let next = self.verifier.ask(self.shard, Request::Read)?;
         let next = next.ok_or(VerifyError::Interrupted)?;
+
+        self.held_bytes.set(self.held_bytes.get() + next.chunk.bytes.len());
+        if !room::has(Need::Work, DECODING_FACTOR * self.held_bytes.get()) {
+            return Err(VerifyError::NoRoom);
+        }
 
         self.unread.get_mut().clear();
         self.unread.set_position(0);

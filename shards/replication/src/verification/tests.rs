@@ -55,11 +55,19 @@ fn digests(mut store: Store, interfere: impl FnOnce(&mut Store)) -> SlotDigests 
     }
     envelope.finish(&mut file);
 
-    let mut digests = SlotDigests::new(marker);
+    let mut digests = SlotDigests::new(marker.clone());
     let mut reader = RdbReader::new(&file[..]).unwrap();
     while let Some(entry) = reader.next_entry().unwrap() {
         digests.add(&entry);
     }
+
+    let mut by_items = SlotDigests::new(marker);
+    let mut reader = RdbReader::new(&file[..]).unwrap();
+    while let Some(entry) = reader.next_entry_by_items(|item| by_items.add_items(&item)).unwrap() {
+        by_items.add(&entry);
+    }
+
+    assert_eq!(by_items, digests);
     digests
 }
 

@@ -200,6 +200,41 @@ impl<R: Read> RdbReader<R> {
     /// # Errors
     /// If the file is corrupt or cannot be read.
     pub fn next_entry(&mut self) -> Outcome<Option<Entry>> {
+        self.next_entry_with(Self::value)
+    }
+
+    /// Like [`Self::next_entry`], without holding a plain list, set, sorted set or hash. `visit` gets
+    /// each item as a value of its own, and the entry's value is empty.
+    ///
+    /// # Errors
+    /// If the file is corrupt or cannot be read.
+    pub fn next_entry_by_items(&mut self, mut visit: impl FnMut(Value)) -> Outcome<Option<Entry>> {
+        self.next_entry_with(|file, kind| {
+            let empty = match kind {
+                kind::LIST => Value::List(Vec::new()),
+                kind::SET => Value::Set(Vec::new()),
+                kind::SORTED_SET => Value::SortedSet(Vec::new()),
+                kind::HASH => Value::Hash(Vec::new()),
+                _ => return file.value(kind),
+            };
+
+            for _ in 0..file.length()? {
+                let name = file.string()?;
+                visit(match kind {
+                    kind::LIST => Value::List(vec![name]),
+                    kind::SET => Value::Set(vec![name]),
+                    kind::HASH => Value::Hash(vec![(name, file.string()?, None)]),
+                    _ => Value::SortedSet(vec![(f64::from_le_bytes(file.array()?), name)]),
+                });
+            }
+            Ok(empty)
+        })
+    }
+
+    fn next_entry_with(
+        &mut self,
+        mut read_value: impl FnMut(&mut Self, u8) -> Outcome<Value>,
+    ) -> Outcome<Option<Entry>> {
         let (mut expires, mut meta) = (None, None);
         let mut usage = None;
         loop {
@@ -241,7 +276,7 @@ impl<R: Read> RdbReader<R> {
                     let db = self.db;
                     let key = self.string()?;
 
-                    let value = match (self.value(kind), meta) {
+                    let value = match (read_value(self, kind), meta) {
                         (Ok(Value::String(bytes)), Some(meta)) if !meta.is_empty() => {
                             Value::Item(bytes, meta)
                         }
