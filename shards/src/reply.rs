@@ -20,6 +20,12 @@ const SPLICED_FROM: usize = 64 << 10;
 /// Length from which a buffer asks for room as it grows.
 pub(crate) const LONG_BYTES: usize = 128 << 10;
 
+/// The size below which a script or transaction gets a reply, a copy or Lua memory even without room.
+/// All of these together must fit into the last two units of the node's memory.
+pub(crate) fn small_work_bytes() -> usize {
+    room::unit() / 4
+}
+
 /// The wire protocol of a client: a RESP version, or a memcached protocol.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Protocol {
@@ -216,7 +222,7 @@ impl Reply {
         if self.guard != Guard::Off {
             let growth = len + pace::growth_copy(&self.bytes, len);
             let is_exempt =
-                || self.guard == Guard::Lenient && self.bytes.len() + growth < room::unit();
+                || self.guard == Guard::Lenient && self.bytes.len() + growth < small_work_bytes();
 
             let has_room = self.guard != Guard::Cut && (room::take(growth) || is_exempt());
             if !has_room {

@@ -28,6 +28,8 @@ pub struct MemoryReading {
     pub used: u64,
     /// The resident memory of this process without that of files on disk, and its cgroup's sockets.
     pub own: u64,
+    /// The buffers of the cgroup's sockets, if they count against the limit.
+    pub sockets: Option<u64>,
 }
 
 impl MemoryReading {
@@ -154,11 +156,6 @@ impl MemoryGauge {
         self.process_limit.is_none() && self.binding_group().is_none()
     }
 
-    /// Whether the buffers of sockets count against a cgroup's limit.
-    pub fn counts_sockets(&self) -> bool {
-        self.binding_group().is_some_and(|files| files.is_v2)
-    }
-
     fn binding_group(&self) -> Option<&GroupFiles> {
         self.groups.get(self.binding.load(Relaxed))?.files.get()
     }
@@ -171,7 +168,7 @@ impl MemoryGauge {
     pub fn read(&self) -> Option<MemoryReading> {
         let own = fields(&self.status, ["RssAnon:", "RssShmem:"])?.iter().sum();
         if let Some(limit) = self.process_limit {
-            return Some(MemoryReading { limit, used: own, own });
+            return Some(MemoryReading { limit, used: own, own, sockets: None });
         }
 
         let Some(files) = self.binding_group() else {
@@ -181,6 +178,7 @@ impl MemoryGauge {
                 limit,
                 used: limit.saturating_sub(available + swap),
                 own,
+                sockets: None,
             });
         };
 
@@ -190,7 +188,8 @@ impl MemoryGauge {
         let free_swap = swap.map_or(0, |[on_machine]| files.free_swap(limit, on_machine));
 
         let used = group.total.saturating_sub(free_swap);
-        Some(MemoryReading { limit, used, own: own + group.sockets })
+        let sockets = files.is_v2.then_some(group.sockets);
+        Some(MemoryReading { limit, used, own: own + group.sockets, sockets })
     }
 }
 

@@ -24,7 +24,7 @@ use std::time::Duration;
 use base::ids::SlotId;
 use base::time::UnixMs;
 use driver::thread_scheduling::{self, TimeSlice};
-use store::journal::{NodeId, Position};
+use store::journal::{LONGEST_ELEMENT, NodeId, Position};
 use store::persistence::Persistence;
 use store::snapshot::{Chunk, Walk};
 use store::{ExportId, Store};
@@ -127,7 +127,7 @@ impl SnapshotPort {
 
     fn take_chunk(&mut self, store: &mut Store, end: Position) -> SnapshotStep {
         let Some(walk) = &mut self.walk else { return SnapshotStep::Idle };
-        if self.to.is_full() {
+        if !self.to.has_room_beside(CHUNKS - LONGEST_ELEMENT.affordable(CHUNKS)) {
             return SnapshotStep::Waiting;
         }
         let mut part = self.spare.take().or_else(|| self.back.pop()).unwrap_or_default();

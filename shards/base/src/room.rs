@@ -60,6 +60,8 @@ pub struct Room {
     pub unit: u64,
     /// Whether the keys hold most of the used memory. They then stop before the proxies do.
     pub has_mostly_keys: bool,
+    /// The part of `free` that keys and caches leave for the copies that a snapshot or a resync makes.
+    pub kept_for_copies: u64,
 }
 
 impl Room {
@@ -79,7 +81,9 @@ impl Room {
             Need::Work | Need::Relay => 2,
         };
 
-        self.free.min(i64::MAX as u64) as i64 - units * self.unit as i64
+        let kept = if matches!(need, Need::Spare | Need::Keys) { self.kept_for_copies } else { 0 };
+
+        self.free.min(i64::MAX as u64) as i64 - units * self.unit as i64 - kept as i64
     }
 
     /// The size to which a cache of `held` bytes may grow, or must shrink. It is at least a unit.
@@ -144,7 +148,10 @@ pub fn left(need: Need) -> usize {
     if OWN_SOURCE.get().is_some() && !cfg!(test) {
         return left;
     }
-    left.saturating_sub(CLAIMED.load(SeqCst).saturating_sub(OWN_CLAIM.get()))
+
+    // Nor can a claim take the reserve, on which a script that has written relies.
+    let claimed = CLAIMED.load(SeqCst).saturating_sub(OWN_CLAIM.get());
+    left.saturating_sub(claimed).max(left.min(reserve as usize))
 }
 
 /// Whether there is room for `bytes` more.
@@ -224,13 +231,13 @@ mod tests {
     const UNIT: u64 = 2 << 20;
 
     fn six_units() -> Option<Room> {
-        Some(Room { free: 6 * UNIT, unit: UNIT, has_mostly_keys: true })
+        Some(Room { free: 6 * UNIT, unit: UNIT, has_mostly_keys: true, kept_for_copies: 0 })
     }
 
     #[test]
     fn the_largest_of_keys_and_connections_stops_first() {
         let units = |has_mostly_keys| {
-            let room = Room { free: 5 * UNIT, unit: UNIT, has_mostly_keys };
+            let room = Room { free: 5 * UNIT, unit: UNIT, has_mostly_keys, kept_for_copies: 0 };
             [Need::Keys, Need::Connection].map(|need| room.above(need) / UNIT as i64)
         };
 
@@ -243,6 +250,14 @@ mod tests {
         let room = six_units().unwrap();
 
         assert_eq!([10, 1].map(|units| room.cache_limit(units * UNIT) / UNIT), [9, 1]);
+    }
+
+    #[test]
+    fn only_keys_and_caches_leave_room_for_copies() {
+        let room = Room { kept_for_copies: 2 * UNIT, ..six_units().unwrap() };
+        let needs = [Need::Spare, Need::Keys, Need::Connection, Need::Work];
+
+        assert_eq!(needs.map(|need| room.above(need) / UNIT as i64), [-3, -1, 3, 4]);
     }
 
     #[test]
@@ -260,6 +275,12 @@ mod tests {
 
             release();
             assert!(elsewhere(Need::Work));
+
+            // The claim of another thread, which has also allocated its memory.
+            CLAIMED.fetch_add(2 * bytes, SeqCst);
+            assert_eq!(left(Need::Work), 0);
+            assert_eq!(with_reserve(|| left(Need::Work)), UNIT as usize / 2);
+            CLAIMED.fetch_sub(2 * bytes, SeqCst);
         });
         assert!(take(usize::MAX / 2), "without a source, the room has no end");
     }

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use base::link::MemberId;
 use base::time::Nanos;
 use store::ScanCursor;
+use store::journal::LONGEST_ELEMENT;
 
 use super::context::Context;
 use super::log::{LogPosition, Offset};
@@ -156,6 +157,12 @@ impl Feed {
         self.is_streaming() && self.is_working(cx) && self.confirmed.is_some_and(is_near)
     }
 
+    /// The offset of the last batch sent, while the follower keeps making progress.
+    pub(super) fn sent_while_advancing(&self, now: Nanos) -> Option<Offset> {
+        self.sent
+            .filter(|_| self.is_responsive(now) && now.since(self.progress_at) < PROGRESS_TIMEOUT)
+    }
+
     pub(super) fn is_streaming(&self) -> bool {
         self.sent.is_some() && self.resync.is_none()
     }
@@ -191,7 +198,12 @@ impl Feed {
 
     pub(super) fn wants_chunks(&self) -> bool {
         self.resync.as_ref().is_some_and(|resync| {
-            resync.queued_bytes < QUEUED_CHUNK_BYTES && resync.sent_width < ScanCursor::END.0
+            // Without room for two long elements, the next one waits until the replica has the last.
+            let is_tight = LONGEST_ELEMENT.affordable(2) < 2;
+            let in_flight = if is_tight { self.resync_in_flight(resync) } else { 0 };
+
+            resync.queued_bytes + in_flight < QUEUED_CHUNK_BYTES
+                && resync.sent_width < ScanCursor::END.0
         })
     }
 
@@ -237,12 +249,15 @@ impl Feed {
         self.sent = Some(sent);
     }
 
+    fn resync_in_flight(&self, resync: &OutgoingResync) -> u64 {
+        let ResyncProgress { id, bytes: processed } = self.ack.resync;
+
+        resync.sent_bytes.saturating_sub(if id == resync.id { processed } else { 0 })
+    }
+
     fn in_flight(&self, cx: &Context, sent: Offset) -> u64 {
         match (&self.resync, self.confirmed) {
-            (Some(resync), _) => {
-                let ResyncProgress { id, bytes: processed } = self.ack.resync;
-                resync.sent_bytes.saturating_sub(if id == resync.id { processed } else { 0 })
-            }
+            (Some(resync), _) => self.resync_in_flight(resync),
             (None, Some(confirmed)) => {
                 cx.log.bytes_after(confirmed).saturating_sub(cx.log.bytes_after(sent))
             }

@@ -270,8 +270,24 @@ impl Primary {
             self.last_served = Some(cx.now);
         }
         self.send_heartbeats(cx);
-        let needed = self.awaited(cx).flatten().filter_map(|feed| feed.confirmed).min();
+
+        let confirmed = self.awaited(cx).flatten().filter_map(|feed| feed.confirmed);
+        let needed = confirmed.chain(self.oldest_sent(cx)).min();
         cx.log.trim(cx.backlog_limit(), needed.unwrap_or(Offset::MAX));
+    }
+
+    /// The lowest offset up to which a follower has been sent the log, unless that follower is slow or
+    /// beyond the configured backlog. When the backlog shrinks for lack of memory, it keeps what
+    /// follows, and writers wait instead. A resync could otherwise never end.
+    fn oldest_sent(&self, cx: &Context) -> Option<Offset> {
+        cx.local.room?;
+        let max_bytes = cx.local.backlog_size.limit(cx.local.capacity.used);
+
+        let feeds = self.feeds.iter().filter(|(node, _)| !self.delays.is_avoided(cx, **node));
+        feeds
+            .filter_map(|(_, feed)| feed.sent_while_advancing(cx.now))
+            .filter(|sent| cx.log.bytes_after(*sent) <= max_bytes)
+            .min()
     }
 
     /// Grants the in-sync replicas leases to serve reads of the hash slots in `stripes`, and
@@ -433,10 +449,11 @@ impl Primary {
         }
         let waits = cx.view.spec.acknowledge == Acknowledge::Replicas;
         let waits = Mutant::RepliesBeforeConfirmation.replace(waits, false);
+        let unsent = self.oldest_sent(cx).map_or(0, |sent| cx.log.bytes_after(sent));
         Gate {
             lease_until,
             confirmed: waits.then_some(confirmed),
-            is_behind: lag > BACKLOG_BYTES / 2 || room::is_long_queue(lag),
+            is_behind: lag > BACKLOG_BYTES / 2 || room::is_long_queue(lag.max(unsent)),
         }
     }
 

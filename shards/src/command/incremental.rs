@@ -273,7 +273,7 @@ impl IncrementalOp {
             base::spend(PIECE_NS);
 
             if !walk.found.has_room() {
-                shard.stats.refused_out_of_memory.add(1);
+                shard.stats.refused_client_memory.add(1);
                 reply.error(CommandError::NO_ROOM.as_bytes());
                 return true;
             }

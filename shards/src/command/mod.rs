@@ -620,7 +620,9 @@ fn execute(
         let text = error.text();
         context.reply.replace_by_error(mark, &text);
         context.shard.stats.count_error(&text);
-        context.shard.stats.refused_out_of_memory.add((error == CommandError::NoRoom).into());
+        if error == CommandError::NoRoom {
+            context.shard.count_lack_of_room(spec);
+        }
         context.shard.stats.failed_calls.of(spec).add(1);
     }
     let encoded = context.reply.len_since(mark);
@@ -680,6 +682,9 @@ pub(crate) fn run_sub_command(
         events::notify(shard, Some((session, spec, args)));
     }
     if let Err(error) = done {
+        if error == CommandError::NoRoom {
+            shard.count_lack_of_room(spec);
+        }
         reply = Reply::new(session.protocol);
         reply.error(error.text().as_bytes());
     }
@@ -863,7 +868,7 @@ fn refuse_unknown(
     shard.stats.refused_unknown.add((!is_discarded).into());
     let mut text = b"ERR ".to_vec();
     if is_discarded {
-        shard.stats.refused_out_of_memory.add(1);
+        shard.stats.refused_client_memory.add(1);
         text = CommandError::NO_ROOM.into();
     } else if session.authenticated && args.at(0).eq_ignore_ascii_case(b"psync") {
         text = server::export::NO_PSYNC.to_vec();

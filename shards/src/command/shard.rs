@@ -255,6 +255,7 @@ impl Shard {
     pub fn measure(&mut self, now: Now, traffic: [u64; 2]) {
         let used = self.memory_used() as u64;
         self.stats.memory_used_bytes.set(used - STARTUP_BYTES as u64);
+        self.stats.script_bytes.set(self.scripts.text_bytes() as u64);
         self.taps.expire(now.mono);
         if self.scripts.take_heap_trim_request() {
             self.stats.heap_trim_requests.add(1);

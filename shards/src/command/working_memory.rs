@@ -9,7 +9,7 @@ use base::room::{self, Need, STEP_BYTES};
 use store::Key;
 
 use super::{Args, CommandError, CommandSpec, Context, Flags, Group, Shard};
-use crate::reply::{Guard, LONG_BYTES, Mark, Reply};
+use crate::reply::{Guard, LONG_BYTES, Mark, Reply, small_work_bytes};
 
 /// The name of the command that stands in for a request which was discarded for lack of memory. It is
 /// unknown, so its error keeps its place among the replies, and aborts an open transaction.
@@ -71,7 +71,7 @@ pub(super) fn limit_queued_reply(spec: &CommandSpec, reply: &mut Reply, mark: Ma
         && !room::take(
             reply.copied_since(mark) + store::pace::growth_copy(&reply.bytes, STEP_BYTES),
         )
-        && reply.bytes.len() >= room::unit()
+        && reply.bytes.len() >= small_work_bytes()
     {
         reply.replace_by_error(mark, CommandError::NO_ROOM);
     }
@@ -120,7 +120,7 @@ impl Reply {
             return;
         }
 
-        if self.len() < room::unit() || room::take(self.len()) {
+        if self.len() < small_work_bytes() || room::take(self.len()) {
             self.flatten();
         } else {
             self.replace_by_error(Mark::START, CommandError::NO_ROOM);
@@ -129,6 +129,20 @@ impl Reply {
 }
 
 impl Shard {
+    /// Counts a command that has failed with [`CommandError::NoRoom`], by the consumer that `status` names.
+    #[cold]
+    pub(super) fn count_lack_of_room(&self, spec: &CommandSpec) {
+        let counter = if spec.group == Group::Scripting {
+            &self.stats.refused_script_memory
+        } else if spec.flags.has(Flags::DENYOOM) {
+            &self.stats.refused_out_of_memory
+        } else {
+            &self.stats.refused_client_memory
+        };
+
+        counter.add(1);
+    }
+
     /// How often a new value is in memory until the journal and the replicas have it.
     pub(super) fn copies_of_writes(&self) -> usize {
         1 + usize::from(self.store.recorder.is_some()) + 2 * usize::from(self.replication.is_some())

@@ -101,13 +101,13 @@ impl Drop for BlockCache {
 
 impl FreeLists {
     /// Asks for room for an allocation of `bytes`, which has used up the credit. A script that has
-    /// added less than a unit always gets it.
+    /// added little always gets it.
     #[cold]
     fn renew_credit(&mut self, bytes: usize) -> bool {
         let wanted = self.credit.unsigned_abs().saturating_add(STEP_BYTES);
         let total = self.granted.saturating_add(wanted);
 
-        if !room::has(Need::Work, wanted) && total > room::unit() {
+        if !room::has(Need::Work, wanted) && total > crate::reply::small_work_bytes() {
             if bytes >= MIN_REFUSED_BYTES {
                 self.credit += bytes as isize;
                 return false;

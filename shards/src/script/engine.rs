@@ -138,7 +138,7 @@ pub(super) fn is_too_large(bytes: usize) -> bool {
 pub(super) fn lacks_room_for_copy(bytes: usize) -> bool {
     const MIN_BYTES: usize = 1 << 20;
 
-    bytes >= MIN_BYTES && !room::has(Need::Work, bytes) && bytes > room::unit()
+    bytes >= MIN_BYTES && !room::has(Need::Work, bytes) && bytes > crate::reply::small_work_bytes()
 }
 
 impl Exchange {

@@ -106,15 +106,22 @@ pub struct ScriptRun {
     pub(crate) counts_errors: bool,
     /// The script's client, if ACL rules restrict it or MONITOR or tracking observes its commands.
     pub(crate) caller: Option<Caller>,
-    /// The estimated memory of the script's writes so far, in the keys and the journal.
+    /// The estimated size of the script's writes so far.
     written_bytes: usize,
     /// The number of write commands that the script has called.
     writes: u32,
 }
 
-/// The memory of a write besides its arguments, and how often a write is in memory until the script ends.
+/// The memory of a write besides its arguments.
 const WRITE_BYTES: usize = 64;
-const WRITE_COPIES: usize = 3;
+/// The copies of all its writes that a script makes at its end, for the journal and the replicas.
+const WRITE_COPIES: usize = 2;
+
+/// Whether the memory with which a small script ends ([`room::with_reserve`]) is partly in use.
+#[cold]
+fn lacks_reserve() -> bool {
+    room::current().is_some_and(|room| room.above(room::Need::Work) < 0)
+}
 
 const KILLED: &str = "Script killed by user with SCRIPT KILL.";
 const FUNCTION_KILLED: &str = "Script killed by user with FUNCTION KILL.";
@@ -360,13 +367,18 @@ impl ScriptRun {
             if limits.no_room && !allow_oom && spec.flags.has(Flags::DENYOOM) {
                 return Err(CommandError::OutOfMemory.text());
             }
+            // Any first write, such as a pop, commits the node to the rest of the script.
+            if limits.no_room && writes && lacks_reserve() {
+                return Err(CommandError::NO_ROOM.into());
+            }
         }
         if spec.flags.has(Flags::DENYOOM) {
-            let bytes = WRITE_COPIES * (args.inline_bytes() + WRITE_BYTES);
-            self.written_bytes += bytes;
+            self.written_bytes += args.inline_bytes() + WRITE_BYTES;
 
-            let is_large = self.written_bytes >= room::STEP_BYTES;
-            if is_large && !room::take(bytes) && self.written_bytes > room::unit() {
+            if self.written_bytes >= room::STEP_BYTES
+                && !room::has(room::Need::Work, WRITE_COPIES * self.written_bytes)
+                && self.written_bytes > crate::reply::small_work_bytes()
+            {
                 return Err(format!("ERR {NO_MEMORY}"));
             }
         }

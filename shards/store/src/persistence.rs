@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use base::time::UnixMs;
 
-use crate::journal::Position;
+use crate::journal::{LONGEST_ELEMENT, Position};
 
 pub use base::durability::Durability;
 pub use loading::{LoadProgress, LoadState};
@@ -161,6 +161,7 @@ impl Persistence {
 
     /// Records the start of a snapshot.
     pub fn begin(&self, now: UnixMs) {
+        LONGEST_ELEMENT.begin_snapshot();
         self.began_ms.store(now.0, Ordering::Relaxed);
         let running = |state| match flags(state) {
             IDLE => Some(state | RUNNING | TRUNCATES), // triggered by the journal's growth
@@ -176,6 +177,7 @@ impl Persistence {
         self.ended_ms.store(now.0, Ordering::Relaxed);
         self.has_failed.store(stored.is_none(), Ordering::Relaxed);
         if let Some(number) = stored {
+            LONGEST_ELEMENT.complete_snapshot();
             self.saved_ms.store(now.0, Ordering::Relaxed);
             self.stored.store(number, Ordering::Relaxed);
             self.saves.fetch_add(1, Ordering::Relaxed);

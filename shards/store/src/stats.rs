@@ -121,6 +121,8 @@ shard_stats! {
     counter refused_arity: "Commands refused because of a wrong number of arguments.";
     counter refused_unauthenticated: "Commands refused before authentication.";
     counter refused_out_of_memory: "Writes refused because maxmemory was reached.";
+    counter refused_client_memory: "Commands refused because the node had no memory for the request, the work or the reply.";
+    counter refused_script_memory: "Scripts that were not loaded or started because the node had no memory for them.";
     counter refused_pattern_size: "Commands refused because their pattern is too long.";
     counter refused_transaction_size: "Commands not queued because their transaction is too large.";
     counter refused_password: "Wrong passwords.";
@@ -155,6 +157,7 @@ shard_stats! {
     counter key_shard_pause_ns: "Nanoseconds for which the shard held Redis commands to change the key shards, including aborted attempts.";
     gauge expiring_keys: "Keys in memory with an expiry time.";
     gauge memory_used_bytes: "Memory of keys, values and their index, including long values that are being received or sent.";
+    gauge script_bytes: "Size of the sources of the cached scripts.";
     gauge memory_waiting_bytes: "Memory of removed keys and values that is not yet returned to the system.";
 }
 

@@ -12,11 +12,11 @@ use base::room::{AMPLE_BYTES, Need, Room};
 use controlplane::stats::Usage;
 use dataplane::publish::Publisher;
 use dataplane::shard::{MemoryLimits, ShardHandle};
-use driver::net::buffer_limits;
-use driver::{Owner, Waker};
+use driver::Waker;
 use host_info::memory::MemoryReading;
 use jobs::{JobService, TASK_MEMORY};
 use shards::settings::Settings;
+use store::journal::LONGEST_ELEMENT;
 
 use crate::node::startup::shard_threads::ShardThreads;
 use policy::{Policy, Sample};
@@ -185,6 +185,11 @@ impl Watch {
             let held = self.holdings();
             self.source.has_mostly_keys.store(held.keys > used / 2, Relaxed);
 
+            let longest = held.keys.min(LONGEST_ELEMENT.bytes() as u64);
+            let key_shards = self.sum(|shard| shard.shard_stats.key_shards.get()).max(1);
+            let kept = policy::room_for_copies(longest, key_shards, reading.limit);
+            self.source.kept_for_copies.store(kept, Relaxed);
+
             let room = self.source.room();
             match room {
                 Some(room) => self.limit(reading, room, held),
@@ -224,15 +229,6 @@ impl Watch {
         }
     }
 
-    /// The sockets of the proxies. Those of Redis clients rarely stall.
-    fn open_sockets(&self) -> u64 {
-        let clients = [Owner::Http, Owner::Tcp];
-        let clients: u64 = clients.iter().map(|it| self.shards[0].clients.of(*it).len()).sum();
-
-        clients
-            + self.sum(|it| it.protocols.http.upstreams.get() + it.protocols.tcp.upstreams.get())
-    }
-
     fn limit(&mut self, reading: MemoryReading, room: Room, held: Holdings) {
         let sample = Sample {
             room,
@@ -252,9 +248,6 @@ impl Watch {
         let page_ceiling = room.cache_limit(self.heap.peak_pages.max(held.pages));
         self.shards[0].response_cache.set_ceiling(page_ceiling as usize);
 
-        let socket_room = self.source.gauge.counts_sockets().then_some(room.free / 2);
-        buffer_limits::set_room(socket_room, self.open_sockets());
-
         let shards = self.shards.len();
         if sample.wanted > 0
             || held.pages > page_ceiling
@@ -272,7 +265,6 @@ impl Watch {
         self.shards[0].memory_pressure.set(self.limits);
         self.shards[0].response_cache.set_ceiling(usize::MAX);
         TASK_MEMORY.set_room(None);
-        buffer_limits::set_room(None, 0);
     }
 
     fn report(&self, reading: MemoryReading, held: Holdings) {

@@ -14,6 +14,8 @@ const HTTP_UNITS: u64 = 5;
 /// Slow readers can use up this much room between two samples, so with less the proxy limits its
 /// unsent bytes, too.
 const HTTP_BURST_BYTES: u64 = 512 << 20;
+/// The units that the keys leave free for copies of elements anyway.
+const COPY_UNITS: u64 = 2;
 
 /// The state of the memory, in bytes.
 #[derive(Clone, Copy, Debug)]
@@ -35,11 +37,18 @@ pub(super) struct Sample {
 #[derive(Debug, Default)]
 pub(super) struct Policy {
     limits: MemoryLimits,
+    kept_for_copies: u64,
 }
 
 impl Policy {
     pub(super) fn decide(&mut self, sample: &Sample) -> MemoryLimits {
         let Sample { room, keys, caches, .. } = *sample;
+
+        // The previous ceiling has granted room that the copies of a longer element now need.
+        if room.kept_for_copies > std::mem::replace(&mut self.kept_for_copies, room.kept_for_copies)
+        {
+            self.limits.key_ceiling = self.limits.key_ceiling.min(sample.limited_keys.max(1));
+        }
 
         self.limits = MemoryLimits {
             key_ceiling: self.key_ceiling(sample),
@@ -88,6 +97,18 @@ impl Policy {
     }
 }
 
+/// The further bytes that keys and caches must leave free of `limit`, for copies of the longest element.
+pub(super) fn room_for_copies(longest_element: u64, shards: u64, limit: u64) -> u64 {
+    let unit = Room::unit_of(limit);
+
+    // In a snapshot or a resync, each shard holds one copy, and two more are on their way.
+    let copies = (shards + 2) * longest_element;
+    // A replica queues some more, and the heap keeps freed ones, unless they are huge.
+    let queued = 4 * longest_element.min(unit);
+
+    (copies + queued).saturating_sub(COPY_UNITS * unit)
+}
+
 /// Unsent HTTP bytes get a quarter of the room, since their buffers are larger than their contents.
 fn http_unsent_limit(room: Room) -> u64 {
     let left = room.above(Need::Write).max(0) as u64;
@@ -105,7 +126,12 @@ mod tests {
     /// A node in 1,000 MB, with `keys` of its `used` megabytes.
     fn sample(keys: u64, used: u64) -> Sample {
         Sample {
-            room: Room { free: (1_000 - used) * MB, unit: 10 * MB, has_mostly_keys: true },
+            room: Room {
+                free: (1_000 - used) * MB,
+                unit: 10 * MB,
+                has_mostly_keys: true,
+                kept_for_copies: 0,
+            },
             foreign: 0,
             keys: keys * MB,
             limited_keys: keys * MB,
@@ -125,6 +151,13 @@ mod tests {
         assert_eq!(ceiling(895, 950), 895);
         assert_eq!(ceiling(805, 960), 895, "new keys fill the holes of deleted ones");
         assert_eq!(ceiling(805, 860), 850, "the holes were returned");
+    }
+
+    #[test]
+    fn only_long_elements_take_room_from_the_keys() {
+        let kept = |element| room_for_copies(element, 1, 1_000 * MB) / MB;
+
+        assert_eq!([2 * MB, 10 * MB, 100 * MB].map(kept), [0, 50, 320]);
     }
 
     #[test]

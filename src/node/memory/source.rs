@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Instant;
 
 use base::room::{self, AMPLE_BYTES, Room};
+use driver::net::buffer_limits;
 use host_info::memory::{MemoryGauge, MemoryReading};
 
 /// The fastest growth of one shard.
@@ -30,6 +31,7 @@ pub(super) struct RoomSource {
     valid_until: AtomicU64,
     pub(super) shards: AtomicU64,
     pub(super) has_mostly_keys: AtomicBool,
+    pub(super) kept_for_copies: AtomicU64,
     /// Memory that the gauge counts as used, but that shrinks on demand.
     pub(super) reclaimable: AtomicU64,
 }
@@ -47,6 +49,7 @@ pub(crate) fn install_source(gauge: MemoryGauge) {
         valid_until: AtomicU64::new(0),
         shards: AtomicU64::new(1),
         has_mostly_keys: AtomicBool::new(false),
+        kept_for_copies: AtomicU64::new(0),
         reclaimable: AtomicU64::new(0),
     });
     source.measure();
@@ -75,6 +78,7 @@ impl RoomSource {
             free,
             unit: self.unit.load(Relaxed),
             has_mostly_keys: self.has_mostly_keys.load(Relaxed),
+            kept_for_copies: self.kept_for_copies.load(Relaxed),
         })
     }
 
@@ -83,12 +87,14 @@ impl RoomSource {
     pub(super) fn measure(&self) -> Option<MemoryReading> {
         let mut reading = self.gauge.read()?;
         reading.used = reading.used.saturating_sub(self.reclaimable.load(Relaxed));
+        let free = reading.limit.saturating_sub(reading.used);
+        buffer_limits::set_usage(reading.sockets, free);
+
         if self.is_crowded(reading) {
             self.free.store(UNLIMITED, Relaxed);
             return Some(reading);
         }
 
-        let free = reading.limit.saturating_sub(reading.used);
         let validity = free / (BYTES_PER_NANOSECOND * self.shards.load(Relaxed));
         self.unit.store(Room::unit_of(reading.limit), Relaxed);
         self.free.store(free, Relaxed);

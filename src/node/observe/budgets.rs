@@ -39,6 +39,7 @@ pub(crate) struct BudgetMeter {
 pub(super) struct Refusals {
     keys: u64,
     redis_memory: u64,
+    scripts: u64,
     http_memory: u64,
     tasks: u64,
     commands: u64,
@@ -94,7 +95,10 @@ impl BudgetMeter {
             commands: jobs.killed_commands.count,
             attempts: jobs.delayed_attempts.count,
             keys: self.sum(|it| it.shard_stats.refused_out_of_memory.get()),
-            redis_memory: self.sum(|it| it.loop_stats.closed_evicted.get()),
+            redis_memory: self.sum(|it| {
+                it.loop_stats.closed_evicted.get() + it.shard_stats.refused_client_memory.get()
+            }),
+            scripts: self.sum(|it| it.shard_stats.refused_script_memory.get()),
             accepts: self.sum(|it| it.loop_stats.refused_descriptors.get()),
             redis_clients: self.sum(|it| it.loop_stats.refused_clients.get()),
             http_clients: self.proxy_errors(ProxyError::TooManyClients),
@@ -127,6 +131,10 @@ impl BudgetMeter {
             format!("{kind} {}", name.strip_prefix("default/").unwrap_or(name))
         };
         let job = |refusals: JobRefusals| Some(named("Job", &refusals.job?));
+        let job_on = |refusals: JobRefusals, node: Option<u64>| {
+            let place = node.map(|node| format!(" on node {node}"));
+            Some(job(refusals)? + &place.unwrap_or_default())
+        };
 
         match &*budget.consumer {
             "backends" => {
@@ -134,10 +142,12 @@ impl BudgetMeter {
             }
             "tasks" if budget.resource == Budget::DISK => {
                 let disk = self.jobs.usage().disk;
-                let place = disk.lacking_node.map(|node| format!(" on node {node}"));
-                Some(job(disk.refused_tasks)? + &place.unwrap_or_default())
+                job_on(disk.refused_tasks, disk.lacking_node)
             }
-            "tasks" => job(self.jobs.usage().refused_tasks),
+            "tasks" => {
+                let usage = self.jobs.usage();
+                job_on(usage.refused_tasks, usage.node_lacking_memory)
+            }
             "commands" => job(self.jobs.usage().killed_commands),
             "attempts" => job(self.jobs.usage().delayed_attempts),
             "job_output" => job(self.jobs.usage().lost_outputs),
@@ -173,6 +183,8 @@ impl BudgetMeter {
             row("redis_clients", ShardHandle::redis_client_bytes(&self.shards))
                 .limit(client_limit)
                 .refused(refused.redis_memory),
+            // The shards share the sources.
+            row("scripts", self.shards[0].shard_stats.script_bytes.get()).refused(refused.scripts),
             row("http_clients", self.memory_report().http_bytes).refused(refused.http_memory),
             row("backlog", backlog),
             row("response_cache", responses.used_bytes).limit(responses.limit_bytes),

@@ -1,7 +1,7 @@
 //! Keeps the primary's keys within the memory of its replicas.
 //!
 //! A replica cannot refuse single writes. So the roomiest one bounds the primary's keys, and one
-//! that is smaller drops its copy, and reports a fault until the keys fit.
+//! that is smaller leaves the in-sync copies, drops its own, and reports a fault until the keys fit.
 
 use std::sync::Arc;
 
@@ -21,6 +21,8 @@ const RETRY_DELAY: Nanos = Nanos(60 * Nanos::SECOND.0);
 #[derive(Debug, Default)]
 pub(super) struct MemoryGuard {
     dropped: Option<DroppedCopy>,
+    /// Whether this replica waits until the set has removed it from the in-sync copies.
+    is_leaving: bool,
     previous_keys: u64,
 }
 
@@ -52,18 +54,23 @@ struct Shortage {
 }
 
 impl Shortage {
-    fn must_drop_copy(self) -> bool {
+    /// Whether the keys have outgrown this replica, and the set has a clearly roomier one.
+    fn must_leave(self) -> bool {
         let Self { room, keys, ceiling, .. } = self;
         let is_spare = self.other_ceiling.is_some_and(|other| other > ceiling + room.unit);
 
-        if !self.is_in_sync {
-            self.are_keys_growing && room.above(Need::Work) < 0
-        } else if is_spare {
-            keys > ceiling + room.unit / 2 && room.above(Need::Write) < 0
+        self.is_in_sync && is_spare && keys > ceiling + room.unit / 2
+    }
+
+    fn must_drop_copy(self) -> bool {
+        // The primary refuses the growth of a needed copy, unless it is of an older release.
+        let is_full = if self.is_in_sync {
+            self.room.free < self.room.unit
         } else {
-            // The primary refuses growth, unless it is of an older release.
-            self.are_keys_growing && room.free < room.unit
-        }
+            self.room.above(Need::Work) < 0
+        };
+
+        self.are_keys_growing && is_full
     }
 }
 
@@ -81,6 +88,11 @@ pub(super) fn own_room(node: &[Arc<CacheHandle>]) -> Option<NodeRoom> {
 }
 
 impl MemoryGuard {
+    /// Whether this replica must confirm no further writes, so that the primary sends no more.
+    pub(super) fn is_leaving(&self) -> bool {
+        self.is_leaving
+    }
+
     pub(super) fn check(&mut self, session: &mut Session, node: &[Arc<CacheHandle>], now: Nanos) {
         let pressure = &node[0].memory_pressure;
         let replicator = &mut session.replicator;
@@ -90,6 +102,7 @@ impl MemoryGuard {
         let bound = bound.and_then(|ceiling| ceiling.checked_add(startup_bytes(node)));
         pressure.set_replica_ceiling(bound);
 
+        let has_left = std::mem::take(&mut self.is_leaving) && !replicator.is_in_sync();
         let primary_bytes = replicator.primary_bytes();
         if let Some(dropped) = self.dropped {
             let capacity = pressure.key_capacity().unwrap_or(u64::MAX);
@@ -97,15 +110,18 @@ impl MemoryGuard {
             if fits || is_primary {
                 self.dropped = None;
             }
-        } else if let Some(primary_bytes) = primary_bytes
-            && self.shortage(session, node).is_some_and(Shortage::must_drop_copy)
-            && session.replicator.drop_copy()
-        {
-            tracing::warn!("this replica's memory is used up; it drops its copy of the keys");
-            self.dropped = Some(DroppedCopy { at: now, primary_bytes });
+        } else if let Some(primary_bytes) = primary_bytes {
+            let shortage = self.shortage(session, node);
+            self.is_leaving = shortage.is_some_and(Shortage::must_leave);
+
+            let must_drop = has_left || shortage.is_some_and(Shortage::must_drop_copy);
+            if must_drop && session.replicator.drop_copy() {
+                tracing::warn!("this replica's memory is used up; it drops its copy of the keys");
+                self.dropped = Some(DroppedCopy { at: now, primary_bytes });
+            }
         }
 
-        if self.dropped.is_some() && primary_bytes.is_some() {
+        if (self.is_leaving || self.dropped.is_some()) && primary_bytes.is_some() {
             session.report_fault(LACKS_MEMORY.into(), now);
         }
     }
@@ -141,22 +157,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_replica_that_is_clearly_smaller_than_another_drops_its_copy() {
-        let drops = |free, other_ceiling| {
-            let room = Room { free, unit: 10, has_mostly_keys: true };
-            let full = Shortage {
-                room,
-                keys: 920,
-                are_keys_growing: true,
-                ceiling: 900,
-                is_in_sync: true,
-                other_ceiling,
-            };
-            full.must_drop_copy()
+    fn a_clearly_smaller_replica_leaves_the_set_and_keeps_its_copy_until_then() {
+        let full = |free, other_ceiling| Shortage {
+            room: Room { free, unit: 10, has_mostly_keys: true, kept_for_copies: 0 },
+            keys: 920,
+            are_keys_growing: true,
+            ceiling: 900,
+            is_in_sync: true,
+            other_ceiling,
         };
+        let replicas = [None, Some(905), Some(2_000)].map(|other| full(15, other));
 
-        assert_eq!([None, Some(905), Some(2_000)].map(|it| drops(25, it)), [false, false, true]);
-        assert!(drops(5, None), "the last resort");
+        assert_eq!(replicas.map(Shortage::must_leave), [false, false, true]);
+        assert_eq!(replicas.map(Shortage::must_drop_copy), [false; 3]);
+        assert!(full(5, None).must_drop_copy(), "the last resort");
     }
 
     #[test]

@@ -328,7 +328,8 @@ impl Service {
         session.act(&mut self.node, is_stalled, now);
         let always = self.settings.get().durability == Durability::Always;
         let written = self.node.disk.written();
-        let local = session.local_state(&mut self.node, always, now.mono);
+        let lacks_memory = self.memory_guard.is_leaving();
+        let local = session.local_state(&mut self.node, always, lacks_memory, now.mono);
         let local = LocalState {
             health: self.health(session, now.mono),
             disk: self.node.disk.latency(),

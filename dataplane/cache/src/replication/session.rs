@@ -351,11 +351,12 @@ impl Session {
         &mut self,
         node: &mut Resources,
         always: bool,
+        lacks_memory: bool,
         now: Nanos,
     ) -> LocalState {
         let mode = self.reached_mode(node, now);
         let offset = |position| self.checkpoint.anchor()?.offset_at(position);
-        let is_congested = node.disk.is_congested() || node.stores.is_congested();
+        let is_congested = lacks_memory || node.disk.is_congested() || node.stores.is_congested();
         let durable = offset(node.disk.written());
         if mode == Some(StoreMode::Replica) && !is_congested {
             self.confirmed = if always { durable } else { offset(node.disk.end()) };

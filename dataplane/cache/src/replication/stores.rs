@@ -11,7 +11,7 @@ use replication::{Capacity, GateLease, Topology, Upstream, millis};
 use shards::partition::Partition;
 use shards::stripes::StripeSet;
 use shards::time::Nanos;
-use store::journal::{Position, Record, RecordError};
+use store::journal::{LONGEST_ELEMENT, Position, Record, RecordError};
 
 use super::batch_index::{BatchIndex, SharedRecords};
 use super::port::{
@@ -442,8 +442,10 @@ impl Stores {
     /// Grants the shards flow-control credit to send more chunks of keys for a resync, slot
     /// migration or backup.
     pub(super) fn grant_chunks(&self) {
+        let credit = LONGEST_ELEMENT.affordable(CHUNK_CREDIT as usize) as u32;
+
         for (channel, flags) in self.channels.iter().zip(&self.shared.shards) {
-            if flags.chunk_credit.swap(CHUNK_CREDIT, Ordering::AcqRel) == 0 {
+            if flags.chunk_credit.swap(credit, Ordering::AcqRel) == 0 {
                 channel.waker.wake();
             }
         }

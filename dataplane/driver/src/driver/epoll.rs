@@ -434,6 +434,12 @@ impl Driver for Epoll {
         self.start_connect(net::request_socket(to, false)?, to)
     }
 
+    fn limit_receive_buffer(&self, key: ConnKey) {
+        if let Some(fd) = self.descriptor(key) {
+            net::buffer_limits::limit_received(fd);
+        }
+    }
+
     fn end_ack_delay(&mut self, key: ConnKey) {
         if let Some(conn) = self.conns.get(key) {
             net::end_ack_delay(conn.fd.as_fd());

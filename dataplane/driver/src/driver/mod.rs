@@ -346,6 +346,9 @@ pub trait Driver {
     /// Sends the ACK that [`Self::connect_for_request`] has delayed, and later ones as usual.
     fn end_ack_delay(&mut self, _conn: ConnKey) {}
 
+    /// Ends the growth of the kernel's receive buffer, if sockets hold much of the node's memory.
+    fn limit_receive_buffer(&self, _conn: ConnKey) {}
+
     /// Like [`Self::connect`], to a Unix socket. `pinned` is a descriptor that the path refers to.
     /// It stays open until the kernel has resolved the path.
     ///

@@ -1,11 +1,11 @@
-//! Bounds the kernel's buffers of new sockets, where those count as the node's memory.
+//! Bounds the kernel's buffers of sockets, where those count as the node's memory.
 //!
-//! A limit frees nothing once a buffer is full, so it is set when the socket is opened.
+//! The kernel enlarges a receive buffer only while the node reads from it. So the buffers are free to
+//! grow until the sockets hold much of the room. Then new sockets and those that are read get a limit.
 
 use std::os::fd::BorrowedFd;
-use std::sync::LazyLock;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use rustix::net::sockopt;
 
@@ -15,24 +15,16 @@ use crate::driver::unsent_limit::set_unsent_limit;
 const MAX_UNSENT_BYTES: u32 = 128 << 10;
 /// This allows about 12 MB/s at a round trip of 20 ms.
 const SMALL_RECEIVE_BUFFER_BYTES: usize = 256 << 10;
+/// Receive buffers are limited once the sockets hold the free memory divided by this.
+const FREE_DIVISOR: u64 = 8;
 
 static IS_ENABLED: AtomicBool = AtomicBool::new(false);
-/// How many more sockets may keep the kernel's automatic receive buffer.
-static LARGE_BUFFERS_LEFT: AtomicU64 = AtomicU64::new(0);
+static IS_CROWDED: AtomicBool = AtomicBool::new(false);
 
-/// The size to which the kernel lets a receive buffer grow.
-static LARGE_BUFFER_BYTES: LazyLock<u64> = LazyLock::new(|| {
-    let sizes = std::fs::read_to_string("/proc/sys/net/ipv4/tcp_rmem").unwrap_or_default();
-    sizes.split_whitespace().last().and_then(|max| max.parse().ok()).unwrap_or(32 << 20)
-});
-
-/// Sets the `bytes` that the buffers of the `open_sockets` and of new ones may take. `None` ends the
-/// limits.
-pub fn set_room(bytes: Option<u64>, open_sockets: u64) {
-    let large_buffers = bytes.map_or(0, |bytes| bytes / *LARGE_BUFFER_BYTES);
-
-    LARGE_BUFFERS_LEFT.store(large_buffers.saturating_sub(open_sockets), Relaxed);
-    IS_ENABLED.store(bytes.is_some(), Relaxed);
+/// Sets the bytes that all sockets hold, or `None` if they do not count, and the `free` memory.
+pub fn set_usage(socket_bytes: Option<u64>, free: u64) {
+    IS_ENABLED.store(socket_bytes.is_some(), Relaxed);
+    IS_CROWDED.store(socket_bytes.is_some_and(|bytes| bytes > free / FREE_DIVISOR), Relaxed);
 }
 
 /// Limits only the unsent bytes of a new socket, whose input is read as it arrives.
@@ -43,15 +35,17 @@ pub(crate) fn limit_unsent(socket: BorrowedFd<'_>) {
     }
 }
 
+/// Ends the growth of a socket's receive buffer, if the sockets hold much of the room.
+#[inline]
+pub(crate) fn limit_received(socket: BorrowedFd<'_>) {
+    if IS_CROWDED.load(Relaxed) {
+        let _ = sockopt::set_socket_recv_buffer_size(socket, SMALL_RECEIVE_BUFFER_BYTES);
+    }
+}
+
 /// Limits a new socket of a proxy's client or backend. One that lacks an option stays as it is.
 #[inline]
 pub(crate) fn apply(socket: BorrowedFd<'_>) {
-    if !IS_ENABLED.load(Relaxed) {
-        return;
-    }
-
-    let _ = set_unsent_limit(socket, MAX_UNSENT_BYTES);
-    if LARGE_BUFFERS_LEFT.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_err() {
-        let _ = sockopt::set_socket_recv_buffer_size(socket, SMALL_RECEIVE_BUFFER_BYTES);
-    }
+    limit_unsent(socket);
+    limit_received(socket);
 }

@@ -111,7 +111,7 @@ impl Proxies {
             self.credit -=
                 if buffer.is_notification() { STEP_BYTES } else { buffer.len() } as isize;
             if self.credit < 0 {
-                self.renew_credit(cx);
+                self.renew_credit(cx, conn);
             }
         }
 
@@ -125,11 +125,15 @@ impl Proxies {
         }
     }
 
-    /// Asks for room. Without any, resets the connections that have the largest backlogs.
+    /// Asks for room after a receive from `sender`. Without any, resets the connections that have the
+    /// largest backlogs.
     #[cold]
-    fn renew_credit<D: Driver>(&mut self, cx: &mut FrontContext<'_, D>) {
+    fn renew_credit<D: Driver>(&mut self, cx: &mut FrontContext<'_, D>, sender: ConnKey) {
         self.credit = STEP_BYTES as isize;
-        if room::has(Need::Relay, STEP_BYTES) {
+
+        let has_room = room::has(Need::Relay, STEP_BYTES);
+        cx.proxy.driver.limit_receive_buffer(sender);
+        if has_room {
             return;
         }
 

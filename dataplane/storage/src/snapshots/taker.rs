@@ -22,6 +22,9 @@ use crate::log_thread::JournalHandle;
 use crate::port::{JournalState, Wake};
 use crate::snapshot_file::{FinishedSnapshot, SnapshotWriter, remove_outdated};
 
+/// A buffer that a long element has enlarged beyond this is freed, not reused.
+const MAX_KEPT_CHUNK_BYTES: usize = 512 << 10;
+
 const LOG_TARGET: &str = "dataplane::storage::snapshots";
 
 /// What must happen before the next [`SnapshotTaker::step`] can make progress.
@@ -268,6 +271,9 @@ impl<D: Disk> Collection<D> {
                         }
                     }
                     _ => part.chunk.records.clear(&mut part.returned),
+                }
+                if part.chunk.records.capacity() > MAX_KEPT_CHUNK_BYTES {
+                    part.chunk.records = store::journal::Records::default();
                 }
                 lane.done = part.last;
                 // Cannot fail: the ring fits all buffers.

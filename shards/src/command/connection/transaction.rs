@@ -59,7 +59,7 @@ pub(crate) fn queue(
     }
     // EXEC copies the queue once more, into the journal or to other shards.
     if queued >= room::STEP_BYTES && !transaction.refused && !room::take(2 * args.memory()) {
-        shard.stats.refused_out_of_memory.add(1);
+        shard.stats.refused_client_memory.add(1);
         stats.count_error(CommandError::NO_ROOM);
         transaction.abort();
         return reply.error(CommandError::NO_ROOM.as_bytes());

@@ -78,7 +78,7 @@ const GENERIC_CASES: &str = "COPY t u; DUMP t; RENAME t u; MOVE t 1; DEL t";
 fn nearly_full() -> Option<Room> {
     let free = FREE_BYTES.saturating_add_signed(-growth().max(0));
 
-    Some(Room { free: free as u64, unit: UNIT as u64, has_mostly_keys: true })
+    Some(Room { free: free as u64, unit: UNIT as u64, has_mostly_keys: true, kept_for_copies: 0 })
 }
 
 fn client_with_large_keys() -> Client {

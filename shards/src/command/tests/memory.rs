@@ -133,8 +133,12 @@ fn allowances_keep_the_node_within_its_limit() {
     assert!(refused > 1_000 && used.abs_diff(4 << 20) < 20_000, "{refused} refused, {used} bytes");
 }
 
+fn room_of(free: u64) -> Option<Room> {
+    Some(Room { free, unit: 2 << 20, has_mostly_keys: true, kept_for_copies: 0 })
+}
+
 fn four_units() -> Option<Room> {
-    Some(Room { free: 8 << 20, unit: 2 << 20, has_mostly_keys: true })
+    room_of(8 << 20)
 }
 
 #[test]
@@ -214,7 +218,7 @@ fn only_a_large_script_fails_for_lack_of_room() {
 
 #[test]
 fn a_node_without_room_loses_no_element_and_can_be_emptied() {
-    let just_below_the_mark = || Some(Room { free: 4 << 20, unit: 2 << 20, has_mostly_keys: true });
+    let just_below_the_mark = || room_of(4 << 20);
     let mut client = limited(0, EvictionPolicy::NoEviction);
     let long = "x".repeat(200_000);
     client.run_line(&format!("RPUSH queue a {long} {long}"));
@@ -232,6 +236,27 @@ fn a_node_without_room_loses_no_element_and_can_be_emptied() {
         assert_eq!(client.run_line("DEL job"), ":1");
         assert_eq!(client.run_line("FLUSHALL"), "+OK");
     });
+}
+
+#[test]
+fn a_script_without_room_to_end_is_refused_before_its_first_write() {
+    let last_unit = || room_of(2 << 20);
+    let mut client = limited(0, EvictionPolicy::NoEviction);
+    client.run_line("RPUSH queue a");
+    client.shard.memory_ceiling = 1 << 20;
+    client.shard.publish_memory_usage();
+
+    with_source(last_unit, || {
+        let reply = client.run_atomically("EVAL return(redis.call('lpop','queue')) 0");
+        assert!(reply.contains("OOM"), "{reply}");
+        assert_eq!(client.run_line("EVAL return(redis.call('llen','queue')) 0"), ":1");
+
+        assert!(client.run_line("SCRIPT LOAD return(2)").starts_with("-OOM"));
+        assert_eq!(client.run_line("LPOP queue"), "$1 a");
+    });
+
+    let stats = &client.shard.stats;
+    assert_eq!([stats.refused_script_memory.get(), stats.refused_out_of_memory.get()], [1, 0]);
 }
 
 #[test]

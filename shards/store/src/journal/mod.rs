@@ -20,6 +20,7 @@ mod fragments;
 mod held;
 mod load;
 mod long_string;
+mod longest_element;
 mod merger;
 mod part;
 mod record;
@@ -42,6 +43,7 @@ pub(crate) use chunk::{Progress, encode_change, encode_chunk, encode_string_chun
 pub use fragments::Fragments;
 pub use load::{LoadError, Loader};
 pub(crate) use long_string::LongString;
+pub use longest_element::{LONGEST_ELEMENT, LongestElement};
 pub use merger::{FragmentBuffer, FragmentPlace, Merger};
 pub use part::{Part, put_string, take_string};
 pub(crate) use part::{PartLog, string_bytes};

@@ -13,7 +13,7 @@ use base::ids::{DbId, SlotId};
 use base::time::{Now, UnixMs};
 
 use super::record::{CollectionHead, begin, finish};
-use super::{Bytes, Record};
+use super::{Bytes, LONGEST_ELEMENT, Record};
 use crate::pace;
 use crate::store::Document;
 use crate::store::types::stream::StreamOp;
@@ -114,6 +114,7 @@ pub fn put_string(out: &mut Vec<u8>, string: &[u8]) {
     match u8::try_from(string.len()) {
         Ok(len) if len != u8::MAX => out.push(len),
         _ => {
+            LONGEST_ELEMENT.note(string.len());
             out.push(u8::MAX);
             out.extend_from_slice(&(string.len() as u32).to_le_bytes());
         }
@@ -128,11 +129,13 @@ pub(crate) fn string_bytes(string: &[u8]) -> usize {
 
 /// Decodes the next length-prefixed string from the payload of a journal record.
 pub fn take_string<'a>(items: &mut Bytes<'a>) -> Option<&'a [u8]> {
-    let len = match items.u8()? {
-        u8::MAX => items.u32()? as usize,
-        short => short.into(),
-    };
-    items.take(len)
+    match items.u8()? {
+        u8::MAX => {
+            let len = items.u32()? as usize;
+            items.take(len).inspect(|_| LONGEST_ELEMENT.note(len))
+        }
+        short => items.take(short.into()),
+    }
 }
 
 /// Counts the length-prefixed strings in the payload of a journal record.

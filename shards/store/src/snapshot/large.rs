@@ -16,7 +16,7 @@ use base::ids::{DbId, SlotId};
 
 use super::walk::STEP_BYTES;
 use crate::journal::{
-    LongString, Progress, Record, Recorder, Records, encode_change, encode_chunk,
+    LONGEST_ELEMENT, LongString, Progress, Record, Recorder, Records, encode_change, encode_chunk,
     encode_string_chunk,
 };
 use crate::store::{Kind, LongStrings, ScanCursor, Store, StoredEntry};
@@ -157,10 +157,14 @@ impl LargeCollectionWriter {
             return true;
         };
 
+        // The next items may be much longer than the previous ones.
+        let items = LONGEST_ELEMENT.affordable(self.items);
+
         let place = (key.db, self.slot, &*key.name);
         let before = out.len();
-        key.progress = encode_chunk(place, &collection, take(&mut key.progress), self.items, out);
-        let average = (out.len() - before) / self.items;
+        key.progress = encode_chunk(place, &collection, take(&mut key.progress), items, out);
+
+        let average = (out.len() - before) / items;
         self.items = (STEP_BYTES / average.max(1)).clamp(1, MAX_ITEMS);
         true
     }

@@ -99,10 +99,12 @@ impl RespServer {
             return;
         }
 
-        let is_behind = received_bytes >= driver::RECEIVE_BUFFER_BYTES
-            || self.budget_hold.is_active()
-            || self.client_budget.is_tight();
-        let must_throttle = !input.backlog.is_empty() || input.is_throttled && is_behind;
+        let is_full = received_bytes >= driver::RECEIVE_BUFFER_BYTES;
+        let is_behind = is_full || self.budget_hold.is_active() || self.client_budget.is_tight();
+        // Such a burst is copied before anything can ask for room.
+        let lacks_room = (is_full || input.is_throttled) && shards::room::is_short();
+        let must_throttle =
+            !input.backlog.is_empty() || input.is_throttled && is_behind || lacks_room;
 
         if std::mem::replace(&mut input.is_throttled, must_throttle) != must_throttle {
             let mode = if must_throttle { ReceiveMode::Stepwise } else { ReceiveMode::Buffers };

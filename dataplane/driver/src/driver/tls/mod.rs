@@ -359,6 +359,10 @@ impl<D: Driver> Driver for Tls<D> {
         self.inner.connect_for_request(to)
     }
 
+    fn limit_receive_buffer(&self, conn: ConnKey) {
+        self.inner.limit_receive_buffer(conn);
+    }
+
     fn end_ack_delay(&mut self, conn: ConnKey) {
         self.inner.end_ack_delay(conn);
     }

@@ -259,6 +259,12 @@ impl Driver for Uring {
         self.start_connect(net::request_socket(to, true)?, &to, None)
     }
 
+    fn limit_receive_buffer(&self, key: ConnKey) {
+        if let Some(fd) = self.descriptor(key) {
+            net::buffer_limits::limit_received(fd);
+        }
+    }
+
     fn end_ack_delay(&mut self, key: ConnKey) {
         if let Some(fd) = self.descriptor(key) {
             net::end_ack_delay(fd);

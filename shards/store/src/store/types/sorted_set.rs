@@ -476,14 +476,25 @@ impl Change<'_, SortedSet> {
 
     /// Removes the members in the rank range `ranks`.
     pub fn remove_ranks(&mut self, ranks: Range<usize>) {
+        /// A record for each member would repeat the key, and often be several times as long.
+        const MEMBERS_PER_RECORD: usize = 16;
+
         self.changed |= !ranks.is_empty();
         if let Some(log) = &mut self.log {
             let view = self.value.view(self.hasher);
-            view.walk(ranks.clone(), false, |name, _| {
-                pace::lookup();
-                log.note(Part::ScoresRemoved, |out| put_string(out, name));
-                true
-            });
+
+            for first in ranks.clone().step_by(MEMBERS_PER_RECORD) {
+                let members = first..ranks.end.min(first + MEMBERS_PER_RECORD);
+                *log.changes += members.len() as u64 - 1;
+
+                log.note(Part::ScoresRemoved, |out| {
+                    view.walk(members, false, |name, _| {
+                        pace::lookup();
+                        put_string(out, name);
+                        true
+                    });
+                });
+            }
         }
         match &mut self.value.0 {
             _ if ranks.is_empty() => {}

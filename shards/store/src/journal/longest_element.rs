@@ -1,0 +1,77 @@
+//! The length of the longest element in the node's collections, as far as the journal has seen it.
+//!
+//! A record cannot divide an element. A snapshot, a start and a resync therefore hold copies of it,
+//! for which the node must keep room. A snapshot visits every element, so it forgets removed ones.
+
+#![forbid(unsafe_code)]
+
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use base::room::{self, Need};
+
+/// Copies in one place take at most the node's room divided by this, since they pass several queues.
+const ROOM_DIVISOR: usize = 4;
+
+/// The lengths of this process, whose shards share one limit of memory.
+pub static LONGEST_ELEMENT: LongestElement = LongestElement::new();
+
+/// The type of [`LONGEST_ELEMENT`].
+#[derive(Debug)]
+pub struct LongestElement {
+    /// The longest element since the latest snapshot began.
+    recent: AtomicUsize,
+    /// The longest element before that, until a snapshot is complete.
+    earlier: AtomicUsize,
+}
+
+impl LongestElement {
+    const fn new() -> Self {
+        Self { recent: AtomicUsize::new(0), earlier: AtomicUsize::new(0) }
+    }
+
+    /// The length in bytes. Elements that are shorter than 255 bytes do not count.
+    pub fn bytes(&self) -> usize {
+        self.recent.load(Relaxed).max(self.earlier.load(Relaxed))
+    }
+
+    /// How many copies of such an element a step or a queue may hold now, from 1 to `max`.
+    pub fn affordable(&self, max: usize) -> usize {
+        (room::left(Need::Work) / ROOM_DIVISOR / self.bytes().max(1)).clamp(1, max)
+    }
+
+    #[inline]
+    pub(super) fn note(&self, len: usize) {
+        // The shards share this cache line, so it is rarely written.
+        if len > self.recent.load(Relaxed) {
+            self.recent.fetch_max(len, Relaxed);
+        }
+    }
+
+    pub(crate) fn begin_snapshot(&self) {
+        self.earlier.fetch_max(self.recent.swap(0, Relaxed), Relaxed);
+    }
+
+    pub(crate) fn complete_snapshot(&self) {
+        self.earlier.store(0, Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_complete_snapshot_forgets_a_removed_element() {
+        let longest = LongestElement::new();
+        longest.note(9_000);
+
+        for _ in ["fails", "succeeds"] {
+            longest.begin_snapshot();
+            longest.note(500);
+            assert_eq!(longest.bytes(), 9_000);
+        }
+
+        longest.complete_snapshot();
+        assert_eq!(longest.bytes(), 500);
+    }
+}
