@@ -244,9 +244,16 @@ run_soak() {
         tests/history/main.py "$CARGO_TARGET_DIR/history-${CORELANE_SEED:-1}"
 }
 
-run_kernel() { use_binary checked && tests kernel tests/guest/kernels short; }
+# The guests run some black-box tests, too.
+use_black_box() {
+    CORELANE_BLACK_BOX="$(cargo build --workspace --locked --test black_box --message-format json-render-diagnostics \
+        | grep -oP '"executable":"\K[^"]*/black_box-[^"]*')" || { step "the build of the tests" false; return 1; }
+    export CORELANE_BLACK_BOX
+}
 
-run_kernels() { use_binary checked && tests kernels tests/guest/kernels all; }
+run_kernel() { use_binary checked && use_black_box && tests kernel tests/guest/kernels short; }
+
+run_kernels() { use_binary checked && use_black_box && tests kernels tests/guest/kernels all; }
 
 run_package() { use_binary checked && tests package tests/guest/package run; }
 

@@ -146,7 +146,6 @@ http3() {
 # Keys, a snapshot and stalled downloads fill a cgroup v2, in which sockets count as memory.
 memory_limit() {
     local group=/sys/fs/cgroup/$driver socket
-    echo +memory > /sys/fs/cgroup/cgroup.subtree_control
     mkdir "$group"
     echo 128M > "$group/memory.max"
     start --proxy http://127.0.0.1:8081
@@ -154,7 +153,7 @@ memory_limit() {
         exec {socket}<>/dev/tcp/127.0.0.1/8080
         printf 'GET /large HTTP/1.1\r\nHost: a\r\n\r\n' >&"$socket"
     done
-    expect_match OOM redis-cli < <(seq -f 'SETRANGE key%g 250000 x' 600)
+    seq 600 | sed 's/.*/SETRANGE key& 250000 x/' | expect_match OOM redis-cli
     expect OK redis-cli save
     crash
     start
@@ -162,6 +161,12 @@ memory_limit() {
     await expect OK redis-cli set after 1
     expect "oom_kill 0" grep '^oom_kill ' "$group/memory.events"
     stop
+}
+
+# Seeded mixes of consumers, each with a restart and a resync.
+memory_mixes() {
+    CORELANE_BINARY=/bin/corelane MIX_DIR=/disk MIX_SEEDS=0..2 \
+        expect_match ' 1 passed' black_box --ignored memory_mixes::no_mix
 }
 
 main() {
@@ -172,6 +177,7 @@ main() {
             check "$KERNEL::$FILE_SYSTEM::$driver::$name" with_new_data $name
         done
     done
+    check "$KERNEL::$FILE_SYSTEM::memory_mixes" memory_mixes
     summarize
 }
 
@@ -179,6 +185,7 @@ busybox mount -t proc proc /proc
 busybox --install -s /bin
 mount -t sysfs sysfs /sys
 mount -t cgroup2 cgroup2 /sys/fs/cgroup
+echo +memory > /sys/fs/cgroup/cgroup.subtree_control
 mount -t devtmpfs devtmpfs /dev
 ip link set lo up
 ulimit -n 65536

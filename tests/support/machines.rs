@@ -115,6 +115,14 @@ impl Machines {
     }
 }
 
+/// Runs `work` in a thread whose network has only a loopback device, with its own ports and sysctls.
+pub fn isolated<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+    let machines = Machines { hub: network(), machines: vec![network()] };
+
+    ip(&machines.machines[0], "link set lo up");
+    machines.on(0, work)
+}
+
 /// A handle to the network namespace of a simulated machine.
 pub struct Network(File);
 

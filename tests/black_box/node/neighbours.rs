@@ -12,6 +12,7 @@ use support::commands::{apply_soon, must, run_with};
 use support::http_client::{HttpClient, content};
 use support::http_node::{Folder, allow_files, errors};
 use support::http_server::Upstream;
+use support::memory_group::MemoryGroup;
 use support::resp::Value;
 use support::small_disk::SmallDisk;
 use support::{Client, Node, Options, comes_about, eventually, root, tools};
@@ -78,6 +79,8 @@ struct Shop {
     /// How long `status` may take to name a consumer, and to become clean again.
     naming_time: Duration,
     recovery_time: Duration,
+    /// The container, in which an overrun kills the node. It must be dropped after the node.
+    _group: Option<MemoryGroup>,
 }
 
 fn document(api: &str, kind: &str, name: &str, spec: &str) -> String {
@@ -98,16 +101,16 @@ fn job(name: &str, spec: &str) -> String {
 
 impl Shop {
     fn start(dir: &Folder, flags: &[&str]) -> Self {
-        Self::with_open_files(dir, flags, OPEN_FILES)
+        Self::with_limits(dir, flags, OPEN_FILES, None)
     }
 
     /// A shop for the soak test, with the real application and the promised times.
-    fn with_application(dir: &Folder, open_files: usize) -> Self {
+    fn with_application(dir: &Folder, open_files: usize, group: Option<MemoryGroup>) -> Self {
         let paths = [dir.path("shop"), root().join("examples/shop/public")];
         std::fs::create_dir(&paths[0]).expect("a folder");
         let [state, public] = paths.map(|path| format!("--allow-path={}", path.display()));
         let flags = ["--shards", "4", "--key-shards", "4", &state, &public];
-        let mut shop = Self::with_open_files(dir, &flags, open_files);
+        let mut shop = Self::with_limits(dir, &flags, open_files, group);
 
         shop.application = Some(Application::start(dir, &shop.node));
         shop.naming_time = Duration::from_secs(10);
@@ -115,10 +118,19 @@ impl Shop {
         shop
     }
 
-    fn with_open_files(dir: &Folder, flags: &[&str], open_files: usize) -> Self {
+    fn with_limits(
+        dir: &Folder,
+        flags: &[&str],
+        open_files: usize,
+        group: Option<MemoryGroup>,
+    ) -> Self {
         let data = dir.path("disk/data").display().to_string();
         let options = Options { ulimit: Some(format!("-n {open_files}")), ..Options::default() };
-        let own = ["--data-dir", &data, "--worker", "--memory-limit", "128mb"];
+        let options = match &group {
+            Some(group) => group.confine(options),
+            None => options.arg("--memory-limit").arg("128mb"),
+        };
+        let own = ["--data-dir", &data, "--worker"];
         let node =
             Node::start_with(own.iter().chain(flags).fold(options, |it, flag| it.arg(*flag)));
 
@@ -146,6 +158,7 @@ impl Shop {
             hung,
             naming_time: SOON,
             recovery_time: SOON,
+            _group: group,
         }
     }
 
@@ -441,7 +454,7 @@ fn the_output_of_jobs_leaves_the_disk_to_the_others() {
 #[ignore = "soak: takes minutes, needs root"]
 fn each_system_uses_up_each_resource_in_turn() {
     let dir = Folder::new();
-    let shop = Shop::with_application(&dir, OPEN_FILES);
+    let shop = Shop::with_application(&dir, OPEN_FILES, Some(MemoryGroup::new(128)));
     shop.keys_take_the_memory();
     shop.tasks_take_their_memory();
     shop.redis_clients_take_their_memory();
@@ -452,7 +465,8 @@ fn each_system_uses_up_each_resource_in_turn() {
 
     let dir = Folder::new();
     let _disk = SmallDisk::new(&dir.path("disk"), DISK_MEGABYTES);
-    let shop = Shop::with_application(&dir, OPEN_FILES);
+    // This disk is a tmpfs, which a cgroup would count as memory.
+    let shop = Shop::with_application(&dir, OPEN_FILES, None);
     shop.uploads_take_the_disk();
     shop.output_takes_the_disk();
     shop.the_journal_takes_the_disk(&dir);
@@ -460,5 +474,6 @@ fn each_system_uses_up_each_resource_in_turn() {
 
     allow_files(20_000);
     let dir = Folder::new();
-    Shop::with_application(&dir, MANY_OPEN_FILES).http_clients_take_the_memory();
+    let shop = Shop::with_application(&dir, MANY_OPEN_FILES, Some(MemoryGroup::new(128)));
+    shop.http_clients_take_the_memory();
 }

@@ -1,28 +1,32 @@
 //! The clients of a mix. Each takes memory in its own way, and accepts any refusal.
+//!
+//! They parse no replies, so that an unoptimised test leaves the CPU to the node.
 
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread::sleep;
 use std::time::Duration;
 
 use base::rng::Rng;
-use support::Client;
 use support::commands::run_with;
-use support::http_client::HttpClient;
+use support::http_server::{Line, ScriptRequest};
 use support::resp::request;
 
-use super::{TCP_ROUTE, Target, document};
+use super::{Phase, TCP_ROUTE, Target, document};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
-const PAUSE: Duration = Duration::from_millis(5);
+/// The pause after a refusal, and between the steps of consumers that store nothing.
+const PAUSE: Duration = Duration::from_millis(20);
 const STALLED_CONNECTIONS: usize = 150;
+const DOWNLOAD_BYTES: usize = 2_000_000;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Consumer {
     SmallKeys,
     LargeValues,
     Collections,
+    LongElements,
     Deletions,
     Replies,
     Scripts,
@@ -33,14 +37,19 @@ pub(super) enum Consumer {
     Subscribers,
     Tasks,
     Snapshots,
+    /// Replaces one value again and again, which a full node also accepts.
+    Churn,
 }
 
 use Consumer::*;
 
-pub(super) const CONSUMERS: [Consumer; 13] = [
+/// The consumers that fill a node with keys.
+pub(super) const FILLERS: [Consumer; 4] = [SmallKeys, LargeValues, Collections, LongElements];
+pub(super) const CONSUMERS: [Consumer; 14] = [
     SmallKeys,
     LargeValues,
     Collections,
+    LongElements,
     Deletions,
     Replies,
     Scripts,
@@ -73,13 +82,29 @@ pub(super) fn tcp_route(backend: SocketAddr) -> String {
     .concat()
 }
 
+/// The backend. It responds to `/ROUTE/BYTES` with a page that may be cached.
+pub(super) fn serve(line: &mut Line, request: &ScriptRequest) -> io::Result<bool> {
+    let bytes = request.target.split(['/', '?']).nth(2).and_then(|text| text.parse().ok());
+    let bytes: usize = bytes.unwrap_or(0);
+
+    line.head(&format!("Cache-Control: max-age=600\r\nContent-Length: {bytes}\r\n"))?;
+    line.write(vec![0; bytes])?;
+    Ok(true)
+}
+
 impl Consumer {
     /// Runs until the load ends, and begins anew whenever the node closes a connection.
     pub(super) fn run(self, target: &Target, mut rng: Rng) {
+        let first_phase = match self {
+            SmallKeys | LargeValues | Collections | LongElements | Pages => Phase::Filling,
+            // They could keep the node from ever filling.
+            Deletions | Replies => Phase::Full,
+            _ => Phase::HalfFull,
+        };
+
         while target.goes_on() {
             let _ = match self {
-                // They could keep the node from ever filling.
-                Deletions if !target.is_full.load(Relaxed) => Ok(()),
+                _ if !target.has_reached(first_phase) => Ok(()),
                 Pages => browse(target, &mut rng),
                 StalledHttp => stall(target, target.http, &mut rng),
                 StalledTcp => stall(target, TCP_ROUTE.parse().expect("an address"), &mut rng),
@@ -91,7 +116,7 @@ impl Consumer {
     }
 
     fn send_commands(self, target: &Target, rng: &mut Rng) -> io::Result<()> {
-        let mut client = Client::over(connect(target.resp)?)?;
+        let mut stream = connect(target.resp)?;
         let mut subscribers = Vec::new();
         if matches!(self, Subscribers) {
             for _ in 0..20 {
@@ -102,13 +127,15 @@ impl Consumer {
         }
 
         for _ in (0..200).take_while(|_| target.goes_on()) {
-            let requests = self.requests(target, rng);
-            client.stream.write_all(&requests.concat())?;
-            for _ in &requests {
-                client.try_reply()?.ok_or(io::ErrorKind::UnexpectedEof)?;
-            }
-            if matches!(self, Deletions | Replies | Scripts | Snapshots) {
-                sleep(4 * PAUSE);
+            stream.write_all(&self.requests(target, rng).concat())?;
+            stream.write_all(b"PING\r\n")?;
+            let is_refused = read_until(&mut stream, "+PONG\r\n")?.contains("OOM");
+
+            match self {
+                Churn | Snapshots => sleep(5 * PAUSE),
+                Deletions | Replies | Scripts | Subscribers => sleep(PAUSE),
+                _ if is_refused => sleep(PAUSE),
+                _ => {}
             }
         }
         Ok(())
@@ -120,29 +147,45 @@ impl Consumer {
         let old_key =
             |rng: &mut Rng| format!("key{}", rng.below(1 + target.keys.load(Relaxed) as usize));
         let text = |len: usize| "v".repeat(len);
+        let long_text = |rng: &mut Rng, longest: usize| {
+            let max_len = *rng.pick(&[100_000, 1_000_000, 1_000_000, longest]);
+            text(rng.between(30_000, max_len))
+        };
         let words = |line: String| request(&line.split(' ').collect::<Vec<_>>());
         let number = rng.below(4);
 
         match self {
             SmallKeys => {
                 // The sizes shift, so that new keys do not fit into the holes of old ones.
-                let value = text(300 + 700 * (target.keys.load(Relaxed) as usize / 30_000 % 5));
+                let value = text(600 + 700 * (target.keys.load(Relaxed) as usize / 20_000 % 5));
                 (0..200).map(|_| request(&["SET", &new_key(), &value])).collect()
             }
-            LargeValues => {
-                let max_len = *rng.pick(&[100_000, 1_000_000, 1_000_000, 20_000_000]);
-                vec![request(&["SET", &new_key(), &text(rng.between(30_000, max_len))])]
-            }
+            LargeValues => vec![request(&["SET", &new_key(), &long_text(rng, 20_000_000)])],
             Collections => {
-                let head = *rng.pick(&["RPUSH list", "SADD set", "HSET hash", "ZADD zset"]);
-                let padding = text(400);
-                let pair = |_| format!(" {} {}{padding}", rng.below(1 << 30), rng.draw());
-                let pairs: String = (0..500).map(pair).collect();
-                vec![words(format!("{head}{number}{pairs}"))]
+                let kinds =
+                    [("RPUSH", "list"), ("SADD", "set"), ("HSET", "hash"), ("ZADD", "zset")];
+                let (command, kind) = *rng.pick(&kinds);
+                let padding = text(900);
+
+                let mut args = vec![command.to_owned(), format!("{kind}{number}")];
+                for _ in 0..200 {
+                    let id = rng.below(1 << 40);
+                    args.extend([id.to_string(), format!("{id}{padding}")]);
+                }
+                vec![request(&args)]
+            }
+            LongElements => {
+                let element = long_text(rng, 12_000_000);
+                vec![match number {
+                    0 => request(&["RPUSH", "list0", &element]),
+                    1 => request(&["XADD", "stream", "*", "field", &element]),
+                    2 => request(&["HSET", "hash0", &new_key(), &element]),
+                    _ => request(&["HSET", &new_key(), "field", &element]),
+                }]
             }
             Deletions => (0..100).map(|_| request(&["DEL", &old_key(rng)])).collect(),
             Replies => {
-                let keys: Vec<_> = (0..2_000).map(|_| old_key(rng)).collect();
+                let keys: Vec<_> = (0..500).map(|_| old_key(rng)).collect();
                 let lines = [
                     "KEYS *".to_owned(),
                     format!("MGET {}", keys.join(" ")),
@@ -151,6 +194,7 @@ impl Consumer {
                     format!("SORT list{number} ALPHA"),
                     format!("HGETALL hash{number}"),
                     format!("ZPOPMIN zset{number} 20000"),
+                    format!("ZREMRANGEBYRANK zset{number} 0 2000"),
                     format!("DUMP set{number}"),
                     format!("RENAME hash{number} renamed"),
                     format!("COPY {} copy REPLACE", old_key(rng)),
@@ -162,6 +206,7 @@ impl Consumer {
                 let scripts = [
                     "local t = {} for i = 1, 40 do t[i] = string.rep('x', 1e6) .. i end return t",
                     "for i = 1, 50 do redis.call('RPUSH', KEYS[1], string.rep('x', 1e5)) end",
+                    "redis.call('LPOP', KEYS[1]) redis.call('RPUSH', KEYS[1], string.rep('x', 3e5))",
                     "return #redis.call('LRANGE', KEYS[1], 0, -1)",
                 ];
                 let unique = format!("return {} -- {}", rng.draw(), text(50_000));
@@ -180,8 +225,13 @@ impl Consumer {
                     .chain([request(&["EXEC"])])
                     .collect()
             }
-            Subscribers => vec![request(&["PUBLISH", "news", &text(20_000)]); 10],
+            Subscribers => vec![request(&["PUBLISH", "news", &text(20_000)]); 50],
             Snapshots => vec![request(&["BGSAVE"])],
+            Churn => {
+                let replace =
+                    [request(&["DEL", "churn"]), request(&["SET", "churn", &text(200_000)])];
+                vec![replace.concat(); 20]
+            }
             Pages | StalledHttp | StalledTcp | Tasks => unreachable!("they send no commands"),
         }
     }
@@ -189,32 +239,55 @@ impl Consumer {
 
 fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     let stream = TcpStream::connect_timeout(&address, TIMEOUT)?;
+    stream.set_nodelay(true)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     stream.set_write_timeout(Some(TIMEOUT))?;
     Ok(stream)
 }
 
-/// Fills the response cache.
-fn browse(target: &Target, rng: &mut Rng) -> io::Result<()> {
-    let mut client = HttpClient::try_connect(target.http)?;
+/// Discards the input until it ends with `end`. Returns its last bytes.
+fn read_until(stream: &mut TcpStream, end: &str) -> io::Result<String> {
+    const TAIL_BYTES: usize = 200;
+    let mut buffer = [0; 64 << 10];
+    let mut tail = Vec::new();
 
-    while target.goes_on() {
-        client.try_get(&format!("/bytes/{}?{}", rng.between(20_000, 400_000), rng.draw()))?;
+    while !tail.ends_with(end.as_bytes()) {
+        let len = stream.read(&mut buffer)?;
+        if len == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        tail.extend_from_slice(&buffer[len.saturating_sub(TAIL_BYTES)..len]);
+        tail.drain(..tail.len().saturating_sub(TAIL_BYTES));
+    }
+    Ok(String::from_utf8_lossy(&tail).into_owned())
+}
+
+/// Adds some pages to the response cache.
+fn browse(target: &Target, rng: &mut Rng) -> io::Result<()> {
+    for _ in 0..4 {
+        let path = format!("/pages/{}?{}", rng.between(20_000, 400_000), rng.draw());
+        let head = format!("GET {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n");
+
+        let mut stream = connect(target.http)?;
+        stream.write_all(head.as_bytes())?;
+        io::copy(&mut stream, &mut io::sink())?;
     }
     Ok(())
 }
 
 /// Opens downloads that it never reads.
 fn stall(target: &Target, address: SocketAddr, rng: &mut Rng) -> io::Result<()> {
+    let head = format!("GET /downloads/{DOWNLOAD_BYTES} HTTP/1.1\r\nHost: a\r\n\r\n");
     let mut streams = Vec::new();
 
     while target.goes_on() && streams.len() < STALLED_CONNECTIONS {
         let mut stream = connect(address)?;
-        let _ = stream.write_all(b"GET /close/8000000 HTTP/1.1\r\nHost: a\r\n\r\n");
+        let _ = stream.write_all(head.as_bytes());
         streams.push(stream);
-        sleep(PAUSE * rng.below(4) as u32);
+        sleep(PAUSE / 4 * rng.below(4) as u32);
     }
 
-    for _ in (0..400).take_while(|_| target.goes_on()) {
+    for _ in (0..50).take_while(|_| target.goes_on()) {
         sleep(PAUSE);
     }
     Ok(())
@@ -222,7 +295,7 @@ fn stall(target: &Target, address: SocketAddr, rng: &mut Rng) -> io::Result<()> 
 
 /// Queues tasks that no worker takes.
 fn enqueue(target: &Target) -> io::Result<()> {
-    let tasks = format!("{{\"body\": \"{}\"}}\n", "x".repeat(20_000)).repeat(20);
+    let tasks = format!("{{\"body\": \"{}\"}}\n", "x".repeat(20_000)).repeat(40);
 
     let output = run_with(target.admin, &["job", "enqueue", "mail", "-f", "-"], &tasks);
     output.good.then_some(()).ok_or(io::ErrorKind::OutOfMemory.into())

@@ -1,16 +1,16 @@
 //! Random mixes of consumers fill a node in a cgroup, where an overrun kills it. The node must then
-//! restart, and have equal copies on two equal nodes.
+//! restart, and have an equal copy on an equal node.
 //!
 //! `MIX_SEEDS=from..to` selects the seeds, and `MIX_THREADS` how many run at once. Each takes up to
-//! 768 MiB.
+//! 768 MiB. `MIX_DIR` is the place of the nodes' data.
 
 mod consumers;
 
 use std::net::SocketAddr;
-use std::ops::Range;
 use std::panic::catch_unwind;
+use std::path::Path;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering::Relaxed};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -20,18 +20,19 @@ use rustix::process::Signal;
 use support::commands::{apply_soon, run_with};
 use support::http_node::Folder;
 use support::http_server::Upstream;
-use support::machines::Machines;
+use support::machines::isolated;
 use support::memory_group::MemoryGroup;
 use support::{Node, Options, Value, comes_about};
 
 use crate::cache::replication::{StopOnDrop, try_call};
-use crate::control::control_plane::{settled, token};
-use consumers::{CONSUMERS, Consumer};
+use crate::control::control_plane::token;
+use consumers::{CONSUMERS, Consumer, FILLERS};
 
 const SOON: Duration = Duration::from_secs(120);
-/// The load ends once the node has been near its limit for this long.
-const TIME_AT_LIMIT: Duration = Duration::from_secs(4);
-const MAX_LOAD_TIME: Duration = Duration::from_secs(25);
+/// The pause between two questions to a node.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The load ends once the node has been full for this long.
+const TIME_AT_LIMIT: Duration = Duration::from_secs(2);
 /// Each seed has a network of its own.
 const TCP_ROUTE: &str = "127.0.0.1:7000";
 
@@ -42,30 +43,30 @@ struct Mix {
     mebibytes: u64,
     shards: usize,
     evicts: bool,
-    /// Whether the replicas join before the load, instead of resyncing after it.
-    is_replicated: bool,
     /// The first one fills the keys.
     consumers: [Consumer; 4],
+    /// Whether two replicas join before the load. Otherwise one resyncs after it.
+    is_replicated: bool,
+    writes_during_resync: bool,
 }
 
 impl Mix {
     fn new(seed: u64) -> Self {
         let mut rng = Rng::new(seed);
-        let filler = *rng.pick(&CONSUMERS[..3]);
 
         Self {
             seed,
-            mebibytes: *rng.pick(&[128, 256]),
+            mebibytes: *rng.pick(&[128, 128, 256]),
             shards: *rng.pick(&[1, 4]),
             evicts: rng.chance(35),
-            consumers: [
-                filler,
-                *rng.pick(&CONSUMERS),
-                *rng.pick(&CONSUMERS),
-                *rng.pick(&CONSUMERS),
-            ],
-            is_replicated: rng.chance(35),
+            consumers: [&FILLERS[..], &CONSUMERS, &CONSUMERS, &CONSUMERS].map(|it| *rng.pick(it)),
+            is_replicated: rng.chance(30),
+            writes_during_resync: rng.chance(30),
         }
+    }
+
+    fn replicas(&self) -> usize {
+        if self.is_replicated { 2 } else { 1 }
     }
 
     fn keyspace(&self, cluster: &str) -> String {
@@ -86,20 +87,21 @@ struct Container {
 }
 
 impl Container {
-    fn start(mix: &Mix, number: u16, join: Option<String>) -> Self {
+    fn start(mix: &Mix, number: usize, join: Option<String>) -> Self {
         // The temporary directory may be a tmpfs, which counts as memory.
+        let parent = std::env::var("MIX_DIR").unwrap_or(env!("CARGO_TARGET_TMPDIR").into());
         let name = format!("mix-{}-{}-{number}", std::process::id(), mix.seed);
-        let data = Folder(std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join(name));
+        let data = Folder(Path::new(&parent).join(name));
         let group = MemoryGroup::new(mix.mebibytes);
 
         let flags = [
-            format!("--data-dir={}", data.0.display()),
-            format!("--key-shards={}", mix.shards),
-            format!("--peer=127.0.0.1:{}", 7901 + number),
+            ("--data-dir", data.0.display().to_string()),
+            ("--shards", mix.shards.to_string()),
+            ("--key-shards", mix.shards.to_string()),
+            ("--peer", format!("127.0.0.1:{}", 7901 + number)),
         ];
-        let options = Options::default().arg("--shards").arg(mix.shards.to_string());
-        let options = flags.into_iter().fold(options, Options::arg);
-        let options = join.into_iter().fold(options, |it, token| it.arg("--join").arg(token));
+        let flags = flags.into_iter().chain(join.map(|token| ("--join", token)));
+        let options = flags.fold(Options::default(), |it, flag| it.arg(flag.0).arg(flag.1));
         let options = group.confine(options);
 
         Self { node: Node::start_with(options.clone()), options, group, _data: data }
@@ -108,7 +110,10 @@ impl Container {
     /// Waits for a state, and fails at once if the node has been killed.
     #[track_caller]
     fn expect(&self, what: &str, mut is_reached: impl FnMut() -> bool) {
-        let has_come = comes_about(SOON, || self.group.kills() > 0 || is_reached());
+        let has_come = comes_about(SOON, || {
+            thread::sleep(POLL_INTERVAL);
+            self.group.kills() > 0 || is_reached()
+        });
 
         assert_eq!(self.group.kills(), 0, "killed before {what}");
         assert!(has_come, "never: {what}\n{}", run_with(self.node.admin, &["status"], "").out);
@@ -122,6 +127,26 @@ impl Container {
         });
         reply.expect("a reply")
     }
+
+    /// Whether the node has refused a small write or evicted a key.
+    fn is_full(&self) -> bool {
+        let is_refused =
+            try_call(self.node.resp, "EVAL return(redis.pcall('set','probe',1).err) 0")
+                .is_some_and(
+                    |reply| matches!(reply, Value::Bulk(text) if text.starts_with(b"OOM")),
+                );
+        let stats = try_call(self.node.resp, "INFO stats").map(|stats| stats.text());
+
+        is_refused || stats.is_some_and(|stats| !stats.contains("\nevicted_keys:0\r"))
+    }
+}
+
+/// How far the load has filled the node.
+#[derive(Clone, Copy, Debug)]
+enum Phase {
+    Filling,
+    HalfFull,
+    Full,
 }
 
 /// The addresses that the consumers use, and their common state.
@@ -130,15 +155,33 @@ struct Target {
     http: SocketAddr,
     admin: SocketAddr,
     is_over: AtomicBool,
-    /// Whether the node has come near its limit.
-    is_full: AtomicBool,
+    phase: AtomicU8,
     /// The number of the next key.
     keys: AtomicU64,
 }
 
 impl Target {
+    fn new(node: &Node, phase: Phase) -> Self {
+        Self {
+            resp: node.resp,
+            http: node.http[0],
+            admin: node.admin,
+            is_over: AtomicBool::new(false),
+            phase: AtomicU8::new(phase as u8),
+            keys: AtomicU64::new(0),
+        }
+    }
+
     fn goes_on(&self) -> bool {
         !self.is_over.load(Relaxed)
+    }
+
+    fn has_reached(&self, phase: Phase) -> bool {
+        self.phase.load(Relaxed) >= phase as u8
+    }
+
+    fn reach(&self, phase: Phase) {
+        self.phase.fetch_max(phase as u8, Relaxed);
     }
 }
 
@@ -158,74 +201,93 @@ fn documents(backend: SocketAddr) -> String {
     let job = format!("http: {{url: 'http://{backend}/echo', method: POST}}");
 
     [
-        route("bytes", "{type: Cache}"),
-        route("close", ""),
+        route("pages", "{type: Cache}"),
+        route("downloads", ""),
         document("corelane.dev/v1", "ScheduledJob", "mail", &job),
     ]
     .concat()
 }
 
-/// Runs the consumers until the node has been at its limit for a while. Returns the least free memory.
+/// Runs the consumers until the node has been full for a while. Returns the least free memory.
 fn load(mix: &Mix, container: &Container) -> u64 {
-    let Container { node, group, .. } = container;
     let limit = mix.mebibytes << 20;
-    let target = &Target {
-        resp: node.resp,
-        http: node.http[0],
-        admin: node.admin,
-        is_over: AtomicBool::new(false),
-        is_full: AtomicBool::new(false),
-        keys: AtomicU64::new(0),
-    };
+    let target = &Target::new(&container.node, Phase::Filling);
 
     thread::scope(|scope| {
-        let _stop = StopOnDrop(&target.is_over);
+        let stop = StopOnDrop(&target.is_over);
         for (number, consumer) in mix.consumers.into_iter().enumerate() {
             scope.spawn(move || consumer.run(target, Rng::new(mix.seed * 8 + number as u64)));
         }
 
-        let mut end = Instant::now() + MAX_LOAD_TIME;
-        let mut least_free = limit;
-        while Instant::now() < end && group.kills() == 0 {
-            least_free = least_free.min(limit.saturating_sub(group.anonymous_bytes()));
-            if least_free < 10 * Room::unit_of(limit) {
-                target.is_full.store(true, Relaxed);
-                end = end.min(Instant::now() + TIME_AT_LIMIT);
+        let least_free = scope.spawn(move || {
+            let mut least_free = limit;
+            while target.goes_on() {
+                least_free =
+                    least_free.min(limit.saturating_sub(container.group.anonymous_bytes()));
+                if least_free < limit / 2 {
+                    target.reach(Phase::HalfFull);
+                }
+                thread::sleep(Duration::from_millis(5));
             }
-            thread::sleep(Duration::from_millis(2));
-        }
-        least_free
+            least_free
+        });
+
+        container.expect("the node is full", || container.is_full());
+        target.reach(Phase::Full);
+        thread::sleep(TIME_AT_LIMIT);
+
+        drop(stop);
+        least_free.join().expect("the group can be read")
     })
 }
 
 /// Adds two equal nodes, and replicates the keys.
 fn replicate(mix: &Mix, first: &Container) -> [Container; 2] {
-    let replicas = [1, 2].map(|number| Container::start(mix, number, Some(token(&first.node))));
+    let others = [1, 2].map(|number| Container::start(mix, number, Some(token(&first.node))));
+    let keyspace = mix.keyspace(&format!("cluster: {{replicas: {}}}", mix.replicas()));
 
-    settled(&first.node, 3);
-    apply_soon(first.node.admin, &mix.keyspace("cluster: {}"));
-    expect_equal_copies(first, &replicas);
-    replicas
+    first.expect("three nodes vote", || {
+        thread::sleep(4 * POLL_INTERVAL);
+        run_with(first.node.admin, &["apply", "-f", "-"], &keyspace).good
+    });
+    others
 }
 
 #[track_caller]
-fn expect_equal_copies(first: &Container, replicas: &[Container]) {
-    first.expect("three copies are equal", || {
-        assert!(replicas.iter().all(|it| it.group.kills() == 0), "a replica was killed");
+fn expect_in_sync(mix: &Mix, first: &Container, others: &[Container]) {
+    let in_sync = format!("\ncorelane_replication_in_sync_copies {}\n", 1 + mix.replicas());
 
-        first.node.metric("corelane_replication_in_sync_copies") == 3.0
-            && run_with(first.node.admin, &["cluster", "verify"], "").good
+    first.expect("all copies are in sync", || {
+        assert!(others.iter().all(|it| it.group.kills() == 0), "a replica was killed");
+
+        // The metric is missing until the node replicates.
+        let (_, _, metrics) = support::http::get(first.node.admin, "/metrics");
+        thread::sleep(2 * POLL_INTERVAL);
+        metrics.contains(&in_sync)
     });
 }
 
-fn run(mix: &Mix) {
-    let backend = Upstream::start();
-    let mut first = Container::start(mix, 0, None);
-    apply_soon(first.node.admin, &(documents(backend.addr) + &mix.keyspace("")));
-    apply_soon(first.node.admin, &consumers::tcp_route(backend.addr));
-    let replicas = mix.is_replicated.then(|| replicate(mix, &first));
+/// Compares the values. A full node cannot read the largest ones, and then only the keys are counted.
+#[track_caller]
+fn expect_equal_copies(mix: &Mix, first: &Container, others: &[Container]) {
+    first.expect("the copies are equal", || {
+        let verified = run_with(first.node.admin, &["cluster", "verify"], "");
+        assert!(others.iter().all(|it| it.group.kills() == 0), "a replica was killed");
+        if verified.good || !(verified.out + &verified.err).contains("too little free memory") {
+            return verified.good;
+        }
 
-    let least_free = load(mix, &first);
+        println!("only the keys are counted");
+        let keys = first.call("DBSIZE").int() as f64;
+        let copies =
+            others.iter().chain([first]).filter(|it| it.node.metric("corelane_keys") == keys);
+        copies.count() > mix.replicas()
+    });
+}
+
+/// Fills the first node, kills it, and starts it again.
+fn fill_and_restart(mix: &Mix, first: &mut Container) {
+    let least_free = load(mix, first);
     assert_eq!(first.group.kills(), 0, "killed under load");
     assert!(least_free >= Room::unit_of(mix.mebibytes << 20), "only {least_free} bytes were free");
     let keys = first.call("DBSIZE").int();
@@ -233,20 +295,55 @@ fn run(mix: &Mix) {
     first.node.signal(Signal::KILL);
     first.node.wait(SOON);
     first.node = Node::start_with(first.options.clone());
-    assert_eq!(first.call("DBSIZE").int() > 0, keys > 0, "the keys are back");
+    assert!(first.call("DBSIZE").int() > 0, "the keys are back");
+    println!("{keys} keys, at least {} KiB free", least_free >> 10);
+}
 
-    let replicas = replicas.unwrap_or_else(|| replicate(mix, &first));
-    expect_equal_copies(&first, &replicas);
+/// Starts the first node, and the backend of its routes.
+fn start(mix: &Mix) -> (Container, Upstream) {
+    // The kernel would otherwise hold whole downloads for the node, outside a cgroup of version 1.
+    std::fs::write("/proc/sys/net/ipv4/tcp_wmem", "4096 16384 262144").expect("a sysctl");
+
+    let backend = Upstream::with("127.0.0.1:0".parse().expect("an address"), consumers::serve);
+    let first = Container::start(mix, 0, None);
+    let routes = documents(backend.addr) + &consumers::tcp_route(backend.addr);
+
+    apply_soon(first.node.admin, &(routes + &mix.keyspace("")));
+    (first, backend)
+}
+
+fn run(mix: &Mix) {
+    let (mut first, _backend) = start(mix);
+    let replicas = mix.is_replicated.then(|| replicate(mix, &first));
+    if let Some(replicas) = &replicas {
+        expect_in_sync(mix, &first, replicas);
+    }
+
+    fill_and_restart(mix, &mut first);
+
+    let target = Target::new(&first.node, Phase::Full);
+    let replicas = thread::scope(|scope| {
+        let _stop = StopOnDrop(&target.is_over);
+        if mix.writes_during_resync {
+            scope.spawn(|| Consumer::Churn.run(&target, Rng::new(mix.seed)));
+        }
+
+        let replicas = replicas.unwrap_or_else(|| replicate(mix, &first));
+        expect_in_sync(mix, &first, &replicas);
+        replicas
+    });
+    expect_equal_copies(mix, &first, &replicas);
 
     first.call("FLUSHALL");
     first.call("SET after 1");
-    expect_equal_copies(&first, &replicas);
-    println!("{keys} keys, at least {} KiB free: {mix:?}", least_free >> 10);
+    expect_in_sync(mix, &first, &replicas);
 }
 
-fn run_seeds(usual: Range<u64>) {
+#[test]
+#[ignore = "all: slow, needs root"]
+fn no_mix_of_consumers_kills_the_node() {
     let number = |text: &str| text.parse::<u64>().expect("a number");
-    let seeds = std::env::var("MIX_SEEDS").map_or(usual, |text| {
+    let seeds = std::env::var("MIX_SEEDS").map_or(0..4, |text| {
         let (from, to) = text.split_once("..").expect("MIX_SEEDS=from..to");
         number(from)..number(to)
     });
@@ -259,8 +356,11 @@ fn run_seeds(usual: Range<u64>) {
         for _ in 0..threads {
             scope.spawn(|| {
                 while let Some(mix) = next_seed().map(Mix::new) {
-                    if catch_unwind(|| Machines::new(1).on(0, || run(&mix))).is_err() {
-                        eprintln!("failed: {mix:?}");
+                    let began = Instant::now();
+                    if catch_unwind(|| isolated(|| run(&mix))).is_ok() {
+                        println!("passed in {} s: {mix:?}", began.elapsed().as_secs());
+                    } else {
+                        println!("failed: {mix:?}");
                         failed.lock().expect("no panic under the lock").push(mix.seed);
                     }
                 }
@@ -271,8 +371,25 @@ fn run_seeds(usual: Range<u64>) {
     assert_eq!(failed.into_inner().expect("no panic under the lock"), [0; 0], "failed seeds");
 }
 
+/// These mixes have one shard and no replica, so that a busy machine does not decide their outcome.
 #[test]
-#[ignore = "all: slow, needs root"]
-fn no_mix_of_consumers_kills_the_node() {
-    run_seeds(0..2);
+#[ignore = "ci: needs root"]
+fn a_full_node_survives_some_mixes_and_restarts() {
+    use Consumer::*;
+    let mixes = [
+        [LargeValues, Replies, Pages, Subscribers],
+        [LargeValues, StalledTcp, Transactions, Snapshots],
+        [LongElements, Replies, StalledHttp, Snapshots],
+    ];
+
+    for (seed, consumers) in (1_000_000..).zip(mixes) {
+        let mix = Mix { mebibytes: 128, shards: 1, evicts: false, consumers, ..Mix::new(seed) };
+
+        isolated(|| {
+            let (mut first, _backend) = start(&mix);
+            fill_and_restart(&mix, &mut first);
+            first.call("FLUSHALL");
+            first.call("SET after 1");
+        });
+    }
 }
