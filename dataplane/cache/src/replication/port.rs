@@ -23,7 +23,7 @@ use crate::shard::KeyShardPin;
 
 /// Capacity of the rings between a shard and the replication thread: commands in one direction,
 /// stream buffers in the other.
-const RING_SLOTS: usize = 64;
+pub(super) const RING_SLOTS: usize = 64;
 
 /// A shard's replication mode, which determines who may change its store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

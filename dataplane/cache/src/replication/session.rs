@@ -356,6 +356,8 @@ impl Session {
     ) -> LocalState {
         let mode = self.reached_mode(node, now);
         let offset = |position| self.checkpoint.anchor()?.offset_at(position);
+        let is_loading = self.checkpoint.anchor().is_none();
+        let lacks_memory = lacks_memory || is_loading && node.stores.has_long_queue();
         let is_congested = lacks_memory || node.disk.is_congested() || node.stores.is_congested();
         let durable = offset(node.disk.written());
         if mode == Some(StoreMode::Replica) && !is_congested {

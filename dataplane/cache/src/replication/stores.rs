@@ -258,6 +258,14 @@ impl Stores {
         self.channels.iter().any(|channel| !channel.overflow.is_empty())
     }
 
+    /// Whether a shard has more commands queued than the node's room allows, were each a long element.
+    pub(super) fn has_long_queue(&self) -> bool {
+        let slots = super::port::RING_SLOTS;
+        let unused = slots - LONGEST_ELEMENT.affordable(slots);
+
+        self.channels.iter().any(|channel| !channel.rings.commands.has_room_beside(unused))
+    }
+
     /// Whether some shard is hung: it has stopped reading the replication thread's periodic
     /// messages.
     pub(super) fn is_stalled(&mut self, now: Nanos) -> bool {
