@@ -163,9 +163,9 @@ memory_limit() {
     stop
 }
 
-# Seeded mixes of consumers, each with a restart and a resync.
+# Two short mixes of consumers, with one and four shards, a restart and a resync.
 memory_mixes() {
-    CORELANE_BINARY=/bin/corelane MIX_DIR=/disk MIX_SEEDS=0..2 \
+    CORELANE_BINARY=/bin/corelane MIX_DIR=/disk MIX_SEEDS=2..4 \
         expect_match ' 1 passed' black_box --ignored memory_mixes::no_mix
 }
 
