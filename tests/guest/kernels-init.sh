@@ -163,10 +163,10 @@ memory_limit() {
     stop
 }
 
-# Two short mixes of consumers, with one and four shards, a restart and a resync.
+# Mixes of consumers, each with a restart. One emulated CPU is too slow for those with three nodes.
 memory_mixes() {
-    CORELANE_BINARY=/bin/corelane MIX_DIR=/disk MIX_SEEDS=2..4 \
-        expect_match ' 1 passed' black_box --ignored memory_mixes::no_mix
+    CORELANE_BINARY=/bin/corelane MIX_DIR=/disk \
+        expect_match ' 1 passed' black_box --ignored memory_mixes::a_full_node
 }
 
 main() {

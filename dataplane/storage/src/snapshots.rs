@@ -127,7 +127,8 @@ impl SnapshotPort {
 
     fn take_chunk(&mut self, store: &mut Store, end: Position) -> SnapshotStep {
         let Some(walk) = &mut self.walk else { return SnapshotStep::Idle };
-        if !self.to.has_room_beside(CHUNKS - LONGEST_ELEMENT.affordable(CHUNKS)) {
+        let max_queued = LONGEST_ELEMENT.affordable(CHUNKS);
+        if !self.to.has_room_beside(CHUNKS - max_queued) {
             return SnapshotStep::Waiting;
         }
         let mut part = self.spare.take().or_else(|| self.back.pop()).unwrap_or_default();

@@ -83,7 +83,7 @@ impl IncomingResync {
     /// Appends the records that must precede the replicated `batch`: they remove the partial keys that
     /// a SWAPDB in it would move to another database, where the primary does not expect them. The
     /// primary sends those keys again from their start.
-    pub(super) fn prepare_for(&mut self, mut batch: &[u8], out: &mut Vec<u8>) {
+    fn prepare_for(&mut self, mut batch: &[u8], out: &mut Vec<u8>) {
         if self.shards.values().all(|shard| shard.partial_keys.is_empty()) {
             return;
         }

@@ -170,11 +170,20 @@ impl Watch {
         let mut previous_use = 0;
         let mut previous_holdings = Holdings::default();
         let mut limits_read_at = Instant::now();
+        let mut seemed_removed = false;
 
         loop {
             if limits_read_at.elapsed() >= LONG_INTERVAL {
                 limits_read_at = Instant::now();
                 self.follow_limits();
+
+                // The keys' gauge lags behind a write, so it must be low for a whole interval.
+                let keys = self.holdings().keys;
+                let was_removed = keys < LONGEST_ELEMENT.bytes() as u64;
+                if was_removed && seemed_removed {
+                    LONGEST_ELEMENT.limit_to(keys as usize);
+                }
+                seemed_removed = was_removed;
             }
 
             let Some(reading) = self.source.measure() else {

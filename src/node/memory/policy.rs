@@ -104,7 +104,7 @@ pub(super) fn room_for_copies(longest_element: u64, shards: u64, limit: u64) -> 
     // In a snapshot or a resync, each shard holds one copy, and another is on its way.
     let copies = (shards + 1) * longest_element;
     // A replica queues some more, and the heap keeps freed ones, unless they are huge.
-    let queued = 4 * longest_element.min(unit);
+    let queued = 6 * longest_element.min(unit);
 
     (copies + queued).saturating_sub(COPY_UNITS * unit)
 }
@@ -157,7 +157,7 @@ mod tests {
     fn only_long_elements_take_room_from_the_keys() {
         let kept = |element| room_for_copies(element, 1, 1_000 * MB) / MB;
 
-        assert_eq!([2 * MB, 10 * MB, 100 * MB].map(kept), [0, 40, 220]);
+        assert_eq!([2 * MB, 10 * MB, 100 * MB].map(kept), [0, 60, 240]);
     }
 
     #[test]

@@ -15,6 +15,8 @@ const BYTES_PER_NANOSECOND: u64 = 8;
 const MIN_VALIDITY_NS: u64 = 50_000;
 /// The thousandths of a machine from which other programs are its largest holder.
 const FOREIGN_MAJORITY_MARK: u64 = 475;
+/// The least free memory, in units, of which the buffers of sockets get their share.
+const SOCKET_ROOM_UNITS: u64 = 8;
 /// Stands for a memory that nothing limits.
 const UNLIMITED: u64 = u64::MAX;
 
@@ -88,7 +90,9 @@ impl RoomSource {
         let mut reading = self.gauge.read()?;
         reading.used = reading.used.saturating_sub(self.reclaimable.load(Relaxed));
         let free = reading.limit.saturating_sub(reading.used);
-        buffer_limits::set_usage(reading.sockets, free);
+        // Even a full node lets a few fast transfers keep their buffers.
+        let min_free = SOCKET_ROOM_UNITS * Room::unit_of(reading.limit);
+        buffer_limits::set_usage(reading.sockets, free.max(min_free));
 
         if self.is_crowded(reading) {
             self.free.store(UNLIMITED, Relaxed);

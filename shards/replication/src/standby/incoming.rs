@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use base::room::{self, Need};
 use store::ScanCursor;
 use store::journal::{Record, RecordError, split_records};
 
@@ -15,8 +14,6 @@ use crate::resync::IncomingResync;
 const BATCH_BYTES: usize = if cfg!(test) { 256 } else { 128 << 10 };
 /// Capacity of the input buffer that is kept after a long message.
 const KEPT_INPUT_BYTES: usize = 1 << 20;
-/// The further copies of held parts while they are applied: in batches, in the journal and as keys.
-const COPIES_OF_PARTS: usize = 4;
 
 /// Why a standby cannot use the stream of its source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -53,8 +50,6 @@ pub(super) struct IncomingStream {
     /// The parts so far of each shard's chunk. They are applied together, because a standby serves
     /// reads during a resync, and may keep an incomplete copy.
     chunk_parts: BTreeMap<u16, Vec<u8>>,
-    /// Whether a large key has not fitted twice, so that each part is now applied at once.
-    applies_parts: bool,
     /// The records of the unfinished batch.
     open: Vec<u8>,
 }
@@ -69,7 +64,6 @@ impl IncomingStream {
             position,
             resync: None,
             chunk_parts: BTreeMap::new(),
-            applies_parts: false,
             open: Vec::new(),
         }
     }
@@ -147,10 +141,6 @@ impl IncomingStream {
         writer: &mut BatchWriter<'_>,
     ) -> Result<(), StreamError> {
         for (offset, records) in (block.first..).zip(block.batches()) {
-            if let Some(resync) = self.resync.as_mut().filter(|_| self.applies_parts) {
-                resync.prepare_for(records, &mut self.open);
-            }
-
             // A change of a key whose chunk is still to come is part of that chunk.
             let is_loaded = |record: &Record<'_>| match (&self.resync, record.key()) {
                 (Some(resync), Some((_, _, key))) => resync.is_loaded(key),
@@ -174,87 +164,24 @@ impl IncomingStream {
 
         parts.extend(self.resync.as_mut().ok_or(StreamError::Message)?.chunk(chunk));
         if !is_last_part {
-            return self.apply_parts_without_room(writer);
+            return Ok(());
         }
 
         let records = std::mem::take(parts);
+        let is_definition = |record: &Record<'_>| matches!(record, Record::Defined { .. });
         if has_catalog {
             Record::CatalogCleared.encode(&mut self.open);
             self.open.extend_from_slice(writer.settings);
             copy_records(&records, &mut self.open, is_definition)?;
         }
-        self.add_keys(&records, writer)?;
-        self.resync.take_if(|resync| resync.is_done());
-        Ok(())
-    }
-
-    fn apply_parts_without_room(
-        &mut self,
-        writer: &mut BatchWriter<'_>,
-    ) -> Result<(), StreamError> {
-        let held: usize = self.chunk_parts.values().map(Vec::len).sum();
-        self.applies_parts |= held >= BATCH_BYTES && !room::has(Need::Work, COPIES_OF_PARTS * held);
-
-        if self.applies_parts {
-            for records in std::mem::take(&mut self.chunk_parts).into_values() {
-                self.add_keys(&records, writer)?;
-            }
-        }
-        Ok(())
-    }
-
-    fn add_keys(
-        &mut self,
-        mut records: &[u8],
-        writer: &mut BatchWriter<'_>,
-    ) -> Result<(), StreamError> {
-        while !records.is_empty() {
+        let mut rest = &records[..];
+        while !rest.is_empty() {
             let part;
-            (part, records) = split_records(records, BATCH_BYTES);
+            (part, rest) = split_records(rest, BATCH_BYTES);
             copy_records(part, &mut self.open, |record| !is_definition(record))?;
             self.end_full_batch(writer);
         }
+        self.resync.take_if(|resync| resync.is_done());
         Ok(())
-    }
-}
-
-fn is_definition(record: &Record<'_>) -> bool {
-    matches!(record, Record::Defined { .. })
-}
-
-#[cfg(test)]
-mod tests {
-    use base::ids::DbId;
-    use base::room::Room;
-    use base::time::UnixMs;
-
-    use super::super::wire::Term;
-    use super::*;
-
-    /// The number of batches that a standby writes for the first part of a large key.
-    fn batches_of_a_part() -> usize {
-        let slot = base::slot::slot_of(b"key");
-        let mut records = Vec::new();
-        Record::Written { db: DbId(0), slot, key: b"key", offset: 0, bytes: &[1; BATCH_BYTES] }
-            .encode(&mut records);
-
-        let term = Term { pairing: 1, generation: 1 };
-        let cursor =
-            Cursor { term, epoch: 1, position: None, source_epoch: 0, current_at: UnixMs(0) };
-        let mut writer = BatchWriter { cursor, settings: &[], databases: 1, batches: Vec::new() };
-        let mut stream = IncomingStream::new(1, None, true);
-        stream.resync = Some(IncomingResync::new(7));
-
-        let part = ResyncChunk { resync: 1, shard: 0, range: None, records };
-        stream.add_chunk(part, &mut writer).unwrap();
-        writer.batches.len()
-    }
-
-    #[test]
-    fn the_parts_of_a_key_are_held_only_while_there_is_room() {
-        let full = || Some(Room { free: 0, unit: 1, has_mostly_keys: true, kept_for_copies: 0 });
-
-        assert_eq!(batches_of_a_part(), 0);
-        assert_eq!(room::with_source(full, batches_of_a_part), 1);
     }
 }

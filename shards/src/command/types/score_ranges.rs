@@ -252,8 +252,8 @@ fn remove(c: &mut Context<'_>, by: By) -> Done {
 /// The ranks of a removal if the node has no room to journal it, which names each member.
 fn unaffordable_removal(c: &Context<'_>, request: &ScoreRangeRequest<'_>) -> Option<Range<usize>> {
     const RECORD_BYTES: usize = 32;
-    /// A record names more members than this.
-    const MEMBERS_PER_RECORD: usize = 8;
+    /// Half of the members that share a record, which leaves room for their lengths.
+    const SHARING_MEMBERS: usize = 8;
     const FEW_MEMBERS: usize = 64;
 
     c.shard.store.recorder.as_ref()?;
@@ -264,7 +264,7 @@ fn unaffordable_removal(c: &Context<'_>, request: &ScoreRangeRequest<'_>) -> Opt
     let mut bytes = 0;
     set.walk(ranks.clone(), false, |member, _| {
         store::pace::lookup();
-        bytes += (RECORD_BYTES + key.bytes.len()) / MEMBERS_PER_RECORD + member.len();
+        bytes += (RECORD_BYTES + key.bytes.len()) / SHARING_MEMBERS + member.len();
         true
     });
     ask(bytes * c.shard.copies_of_writes()).is_err().then_some(ranks)

@@ -39,6 +39,12 @@ impl LongestElement {
         (room::left(Need::Work) / ROOM_DIVISOR / self.bytes().max(1)).clamp(1, max)
     }
 
+    /// Forgets elements that must have been removed, since all keys together take only `key_bytes`.
+    pub fn limit_to(&self, key_bytes: usize) {
+        self.recent.fetch_min(key_bytes, Relaxed);
+        self.earlier.fetch_min(key_bytes, Relaxed);
+    }
+
     #[inline]
     pub(super) fn note(&self, len: usize) {
         // The shards share this cache line, so it is rarely written.

@@ -29,7 +29,7 @@ use crate::control::control_plane::token;
 use consumers::{CONSUMERS, Consumer, FILLERS};
 
 const SOON: Duration = Duration::from_secs(120);
-/// The pause between two questions to a node.
+/// The pause between two requests to a node.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The load ends once the node has been full for this long.
 const TIME_AT_LIMIT: Duration = Duration::from_secs(2);
