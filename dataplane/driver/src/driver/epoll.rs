@@ -439,6 +439,12 @@ impl Driver for Epoll {
         self.start_connect(fd, remote)
     }
 
+    fn limit_receive_buffer(&self, key: ConnKey) {
+        if let Some(fd) = self.descriptor(key) {
+            net::buffer_limits::limit_received(fd);
+        }
+    }
+
     fn end_ack_delay(&mut self, key: ConnKey) {
         if let Some(conn) = self.conns.get(key) {
             net::end_ack_delay(conn.fd.as_fd());

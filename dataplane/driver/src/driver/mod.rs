@@ -356,6 +356,9 @@ pub trait Driver {
     /// Sends an ACK that the kernel or [`Self::connect_for_request`] has delayed.
     fn end_ack_delay(&mut self, _conn: ConnKey) {}
 
+    /// Ends the growth of the kernel's receive buffer, if sockets hold much of the node's memory.
+    fn limit_receive_buffer(&self, _conn: ConnKey) {}
+
     /// Like [`Self::connect`], to a Unix socket. `pinned` is a descriptor that the path refers to.
     /// It stays open until the kernel has resolved the path.
     ///
