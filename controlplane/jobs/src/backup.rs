@@ -54,7 +54,7 @@ impl JobService {
         }
 
         let (reply, stale) = self.export(&SchedulerCall::ExportTasks(cursor.clone()));
-        Ok(ExportedTasks { stale: stale.or_else(|| self.shared.staleness()), ..decode(reply?)? })
+        Ok(ExportedTasks { stale, ..decode(reply?)? })
     }
 
     /// Returns the schedules and unfinished runs of a page of jobs, like [`Self::export_tasks`].
@@ -64,7 +64,8 @@ impl JobService {
             return Ok(ExportedRuns::default());
         }
 
-        decode(self.export(&SchedulerCall::ExportRuns(after.into())).0?)
+        let (reply, stale) = self.export(&SchedulerCall::ExportRuns(after.into()));
+        Ok(ExportedRuns { stale, ..decode(reply?)? })
     }
 
     /// Asks the scheduler, or else this node's copy of the state. Also returns why that may be old.
@@ -74,9 +75,10 @@ impl JobService {
             (Err(error), Some(member)) => {
                 let state = State::clone(&member.machine.state());
                 let reply = self.shared.respond_from(state, call, &error.message);
-                (reply, (error.status != 501).then_some(error.message))
+                let cause = (error.status != 501).then_some(error.message);
+                (reply, cause.or_else(|| self.shared.staleness()))
             }
-            (reply, _) => (reply, None),
+            (reply, _) => (reply, self.shared.staleness()),
         }
     }
 

@@ -29,6 +29,7 @@ impl RunClient<'_> {
     pub(super) fn export(&self) -> Result<String, CallError> {
         let mut pages = String::new();
         let mut next = Some(String::new());
+        let mut stale = None;
 
         while let Some(after) = next {
             let token_file = self.status.token_file.clone();
@@ -42,6 +43,11 @@ impl RunClient<'_> {
                 pages.extend([&exported.page, "\n"]);
             }
             next = exported.next;
+            stale = stale.or(exported.stale);
+        }
+
+        if let Some(reason) = stale.filter(|_| !pages.is_empty()) {
+            eprintln!("warning: the backup may lack the latest runs of jobs: {reason}");
         }
         Ok(pages)
     }

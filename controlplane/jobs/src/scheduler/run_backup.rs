@@ -22,16 +22,20 @@ use super::model::Model;
 use crate::calls::JobError;
 use crate::finished_spans::Span;
 use crate::schedule_history::{parse_source, source_of};
-use crate::state::{Cause, Change, DroppedRun, Ending, JobRecord, RunId, State, instant};
+use crate::state::{Cause, Change, DroppedRun, Ending, JobRecord, State, instant};
 
 /// Number of jobs that one page examines. The scheduler does nothing else meanwhile.
 const PAGE_JOBS: usize = 2_000;
+/// Size of the unfinished runs from which a further page begins, so that each fits into a request.
+const PAGE_RUN_BYTES: usize = 2 << 20;
+/// The size of an unfinished run without its parameters.
+const RUN_BYTES: usize = 128;
 
 /// The status message of a run that was unfinished.
 const INTERRUPTED: &str = "it was unfinished during the backup";
 
 /// A job in a page. This is a stored format (docs/internals/storage-format.md).
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct SavedJob {
     job: JobName,
@@ -48,7 +52,7 @@ struct SavedJob {
 }
 
 /// An unfinished run. It stands for all of its items and later steps.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct SavedRun {
     #[serde(with = "instant")]
@@ -64,10 +68,13 @@ struct SavedRun {
 /// A part of the schedules and unfinished runs of all jobs.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ExportedRuns {
-    /// One line of JSON. Empty if these jobs have nothing to restore.
+    /// A line of JSON for each page. Empty if these jobs have nothing to restore.
     pub page: String,
     /// The job after which the next page begins, if there may be one.
     pub next: Option<String>,
+    /// Why the page may be old: it comes from a node's own copy of the state.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stale: Option<String>,
 }
 
 /// A step of restoring the schedules and runs of a backup. Each may be repeated.
@@ -76,7 +83,7 @@ pub struct ExportedRuns {
 pub enum RunRestoreStep {
     /// Sets the time from which each schedule continues. Send it before the documents.
     Schedules {
-        /// The `page` of the export.
+        /// A line of the export's `page`.
         page: String,
         /// Whether the jobs that may run twice continue from the backup.
         continues: bool,
@@ -85,7 +92,7 @@ pub enum RunRestoreStep {
     },
     /// Adds the runs that were unfinished. Send it after the documents.
     Unfinished {
-        /// The `page` of the export.
+        /// A line of the export's `page`.
         page: String,
     },
 }
@@ -157,8 +164,15 @@ fn save_job(model: &Model, name: &str) -> Option<SavedJob> {
     let at_most_once = outline.is_at_most_once
         || later_steps.any(|step| model.jobs.outline(step).is_none_or(|it| it.is_at_most_once));
 
+    let mut record = model.state.job(name)?;
+    for run in &unfinished {
+        if let Some(after) = run.after {
+            record.mark_missing(Span { after, until: run.scheduled });
+        }
+    }
+
     Some(SavedJob {
-        record: model.state.job(name)?,
+        record,
         schedule: source_of(&outline.zone, outline.schedule.as_deref()),
         suspended: outline.is_suspended,
         job: job.clone(),
@@ -193,7 +207,57 @@ fn unfinished_runs(model: &Model, job: &JobName) -> Vec<SavedRun> {
     by_batch.into_values().collect()
 }
 
+/// Divides jobs into pages. A job with many unfinished runs is on several, each with some of them.
+fn paginate(jobs: impl Iterator<Item = SavedJob>) -> Vec<Vec<SavedJob>> {
+    let mut pages = Vec::new();
+    let mut page = Vec::new();
+    let mut bytes = 0;
+
+    for mut job in jobs {
+        for run in std::mem::take(&mut job.unfinished) {
+            // Equal requests stay together, since a restore counts them.
+            let is_new_time = job.unfinished.last().is_none_or(|it| it.scheduled != run.scheduled);
+            if bytes >= PAGE_RUN_BYTES && is_new_time {
+                let unfinished = std::mem::take(&mut job.unfinished);
+                page.push(SavedJob { unfinished, ..job.clone() });
+                pages.push(std::mem::take(&mut page));
+                bytes = 0;
+            }
+
+            let parameters = run.parameters.iter().map(|(name, value)| name.len() + value.len());
+            bytes += RUN_BYTES + parameters.sum::<usize>();
+            job.unfinished.push(run);
+        }
+        page.push(job);
+    }
+
+    pages.extend(Some(page).filter(|page| !page.is_empty()));
+    pages
+}
+
 impl SavedJob {
+    /// The unfinished runs that `state` neither has nor has had.
+    fn missing_runs(&self, state: &State) -> Vec<&SavedRun> {
+        // Requests that arrive together can be equal, so each run of `state` stands for only one.
+        let mut requests = BTreeMap::<_, usize>::new();
+        for id in state.runs_of(&self.job).all() {
+            if let Some(run) = state.run(id).filter(|run| run.batch(id) == id) {
+                *requests.entry((run.scheduled, run.parameters.clone())).or_default() += 1;
+            }
+        }
+
+        let record = state.job(&self.job);
+        let is_missing = |run: &&SavedRun| {
+            if run.after.is_some() {
+                return record.as_ref().is_none_or(|it| it.done.around(run.scheduled).is_none());
+            }
+
+            let count = requests.entry((run.scheduled, run.parameters.clone())).or_default();
+            std::mem::replace(count, count.saturating_sub(1)) == 0
+        };
+        self.unfinished.iter().filter(is_missing).collect()
+    }
+
     /// The first scheduled time that the backup has not decided, unless it is after `until`.
     fn first_undecided(&self, until: Timestamp) -> Option<Timestamp> {
         if self.record.paused || self.suspended {
@@ -232,16 +296,16 @@ fn skipped_runs(
 }
 
 impl Scheduler {
-    /// The page of all jobs that begins after the job `after`.
+    /// The pages of the next jobs after the job `after`.
     #[must_use]
     pub fn export_runs(&self, after: &str) -> ExportedRuns {
         let names: Vec<&str> = self.model.jobs.names_after(after).take(PAGE_JOBS).collect();
-        let jobs: Vec<_> = names.iter().filter_map(|name| save_job(&self.model, name)).collect();
+        let pages = paginate(names.iter().filter_map(|name| save_job(&self.model, name)));
 
         // Cannot fail: all keys are strings.
-        let page = serde_json::to_string(&jobs).ok().filter(|_| !jobs.is_empty());
+        let lines = Vec::from_iter(pages.iter().filter_map(|it| serde_json::to_string(it).ok()));
         let next = names.get(PAGE_JOBS - 1).map(|last| (*last).to_owned());
-        ExportedRuns { page: page.unwrap_or_default(), next }
+        ExportedRuns { page: lines.join("\n"), next, stale: None }
     }
 
     /// Carries out a step of restoring the schedules and runs of a backup.
@@ -266,10 +330,7 @@ impl Scheduler {
                 }
                 RunRestoreStep::Unfinished { .. } => {
                     let mut lost = Vec::new();
-                    for run in &saved.unfinished {
-                        if self.has_had(&saved.job, run) {
-                            continue;
-                        }
+                    for run in saved.missing_runs(&self.model.state) {
                         match self.restore_run(&saved, run, now) {
                             true => restored.unfinished += 1,
                             false => lost.push(run),
@@ -317,11 +378,6 @@ impl Scheduler {
             record.dropped =
                 Some(DroppedRun { at: gap_end, reason: Dropped::TooLate, starved: None });
         }
-        for run in &unfinished {
-            if let Some(after) = run.after {
-                record.mark_missing(Span { after, until: run.scheduled });
-            }
-        }
         if let Some(own) = own {
             record.paused |= own.paused;
             own.done.0.into_iter().for_each(|span| record.done.add(span));
@@ -339,21 +395,6 @@ impl Scheduler {
 
         let lost = Vec::from_iter(unfinished.iter().filter(|_| !may_continue));
         skipped_runs(&job, &lost, missed, gap_end)
-    }
-
-    /// Whether this cluster has, or has had, an unfinished run of the backup.
-    fn has_had(&self, job: &str, run: &SavedRun) -> bool {
-        let state = &self.model.state;
-        let is_same = |id: RunId| {
-            state
-                .run(id)
-                .is_some_and(|it| it.scheduled == run.scheduled && it.parameters == run.parameters)
-        };
-
-        match run.after {
-            Some(_) => state.job(job).is_some_and(|it| it.done.around(run.scheduled).is_some()),
-            None => state.runs_of(job).all().any(is_same),
-        }
     }
 
     /// Adds an unfinished run, unless its job is missing or has replaced it. Returns whether it did.

@@ -134,6 +134,29 @@ fn a_graph_continues_only_if_all_steps_may_run_twice() {
 }
 
 #[test]
+fn all_of_many_large_requests_are_restored_once_also_equal_ones() {
+    let documents = [job("a", "parameters: {A: '', B: '', C: ''}, maxActiveRuns: 1")];
+    let parameters = ["A", "B", "C"].map(|name| (name.into(), "x".repeat(4_000))).into();
+
+    let mut old = Harness::new(&documents);
+    for number in 0..180 {
+        let arrival = old.now + SignedDuration::from_millis(number / 4);
+        old.scheduler.run_with("a", &parameters, arrival).expect("a run");
+    }
+    let pages = old.scheduler.export_runs("").page;
+    assert_eq!(pages.lines().count(), 2);
+
+    let mut new = after_outage(&documents);
+    for expected in [180, 0] {
+        let added = pages.lines().map(|page| {
+            let step = RunRestoreStep::Unfinished { page: page.into() };
+            new.scheduler.restore_runs(&step, new.now).expect("a page").unfinished
+        });
+        assert_eq!(added.sum::<usize>(), expected);
+    }
+}
+
+#[test]
 fn jobs_that_wait_for_their_documents_are_reported_only_after_a_while() {
     let page = backup(&[job("a", EACH_MINUTE)], &["a"]);
     let mut new = after_outage(&[]);
