@@ -12,7 +12,7 @@ use crate::configuration::{ConfigState, DocumentChange};
 use crate::resources::listed::{MASK, has_mask};
 use crate::resources::{
     Diagnostic, Document, DocumentSet, Documents, JOB, Key, ReadOnce, SourceLocation, SourceText,
-    Stored, job_name, missing_references,
+    Stored, job_key, job_name, missing_references,
 };
 
 /// A validated change of documents.
@@ -136,13 +136,17 @@ pub fn plan_documents(
     state: &ConfigState,
     wanted: &DocumentSet,
 ) -> Result<Plan, PlanError> {
-    let gone = state.documents().keys().filter(|key| !wanted.contains(key));
-    let mut changes: Vec<_> = gone.map(|key| DocumentChange::delete(Key::clone(&key))).collect();
-    for (key, stored) in wanted.iter() {
-        if state.documents().get(&key).is_none_or(|there| there.text != stored.text) {
-            changes.push(DocumentChange::to(Key::clone(&key), stored.text));
-        }
-    }
+    let current = state.documents();
+    let mut keys = Vec::from_iter(wanted.changed_others(current).into_iter().cloned());
+    wanted.jobs().compare(current.jobs(), |name, _| keys.push(job_key(name)));
+
+    let change = |key| match wanted.get(&key) {
+        Some(stored) => DocumentChange::to(key, stored.text),
+        None => DocumentChange::delete(key),
+    };
+    let mut changes = Vec::from_iter(keys.into_iter().map(change));
+    changes.sort_by(|a, b| (a.text.is_some(), &a.key.kind).cmp(&(b.text.is_some(), &b.key.kind)));
+
     check_result(compiler, state, &changes)?;
     Ok(Plan { changes, unchanged: Vec::new(), warnings: Vec::new() })
 }

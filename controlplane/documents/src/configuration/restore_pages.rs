@@ -1,21 +1,24 @@
 //! Divides the change to the documents of a large backup into pages, each of which leaves a valid
 //! configuration.
 //!
-//! The first page has all documents that can refer to each other: those that are no jobs, and the
-//! jobs that a graph or an Enqueue filter names, before or after the restore. Each other job is
-//! valid by itself, and so can be on any page.
+//! Jobs that name each other, before or after the restore, form a group, which is valid by itself and
+//! is never divided. The first page has the documents that are no jobs, and the groups that their
+//! Enqueue filters name.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashMap};
 
 use serde_json::Value;
 
 use super::ConfigState;
 use crate::resources::{DocumentSet, Documents, job_name};
+use crate::schedule::JobName;
 
-/// Size of the jobs on a page. With the escapes of JSON, its Raft entry has at most twice as much.
+/// Size of the documents on a page. With the escapes of JSON, its Raft entry has at most twice as much.
 const PAGE_BYTES: usize = if cfg!(test) { 1_000 } else { 32 << 20 };
 /// What a change of a document takes in addition to its text.
 const OVERHEAD_BYTES: usize = 200;
+/// Stands for the documents that are no jobs in a group. No job has this name.
+const OTHER_DOCUMENTS: &str = "";
 
 /// The pages that lead from the current documents to those of a backup. There is at least one.
 #[derive(Debug)]
@@ -32,29 +35,35 @@ impl<'a> RestorePages<'a> {
     pub fn new(current: &'a ConfigState, backup: &'a ConfigState) -> Self {
         let current = current.documents();
         let wanted = backup.documents();
-        let linked: HashSet<String> = linked_jobs(current).chain(linked_jobs(wanted)).collect();
+        let group_of = groups([current, wanted]);
 
-        let mut page = Vec::new();
-        let mut independent = Vec::new();
-        wanted.jobs().compare(current.jobs(), |name, _| match linked.contains(name) {
-            true => page.push(name),
-            false => independent.push(name),
+        let mut linked = BTreeMap::<&str, Vec<&str>>::new();
+        let mut changed = Vec::new();
+        wanted.jobs().compare(current.jobs(), |name, _| match group_of.get(name) {
+            Some(group) => linked.entry(group).or_default().push(name),
+            None => changed.push(vec![name]),
         });
+        let mut page = linked.remove(OTHER_DOCUMENTS).unwrap_or_default();
+        changed.extend(linked.into_values());
 
-        // Jobs that shrink go first, so that no page exceeds the size limit of all jobs.
-        let size = |set: &DocumentSet, name: &str| set.jobs().text_bytes(name);
-        independent.sort_by_cached_key(|name| size(wanted, name) > size(current, name));
+        // Groups that shrink go first, so that no page exceeds the size limit of all jobs.
+        changed.sort_by_cached_key(|names| text_bytes(wanted, names) > text_bytes(current, names));
+
+        let size = |names: &[&str]| text_bytes(wanted, names) + names.len() * OVERHEAD_BYTES;
+        let mut bytes = size(&page);
+        for key in wanted.changed_others(current) {
+            bytes += wanted.get(key).map_or(0, |document| document.text.len());
+        }
 
         let mut pages = Vec::new();
-        let mut bytes: usize = page.iter().map(|name| size(wanted, name) + OVERHEAD_BYTES).sum();
-        for name in independent {
-            let added = size(wanted, name) + OVERHEAD_BYTES;
+        for names in changed {
+            let added = size(&names);
             if bytes > 0 && bytes + added > PAGE_BYTES {
                 pages.push(std::mem::take(&mut page));
                 bytes = 0;
             }
 
-            page.push(name);
+            page.extend(names);
             bytes += added;
         }
         pages.push(page);
@@ -86,17 +95,39 @@ impl<'a> RestorePages<'a> {
     }
 }
 
-/// The jobs that name other jobs, or that a document names.
-fn linked_jobs(documents: &DocumentSet) -> impl Iterator<Item = String> {
-    let in_graphs = Documents::default().read_dependent_jobs(documents.jobs());
-    let mut names: Vec<String> =
-        in_graphs.iter().map(|key| job_name(&key.namespace, &key.name).into_owned()).collect();
+fn text_bytes(documents: &DocumentSet, jobs: &[&str]) -> usize {
+    jobs.iter().map(|name| documents.jobs().text_bytes(name)).sum()
+}
 
+/// Maps each job that names a job, or that a document names, to the first name of its group.
+fn groups(sets: [&DocumentSet; 2]) -> HashMap<JobName, JobName> {
+    let mut neighbours = BTreeMap::<JobName, Vec<JobName>>::new();
+    for (from, to) in sets.into_iter().flat_map(references) {
+        neighbours.entry(from.clone()).or_default().push(to.clone());
+        neighbours.entry(to).or_default().push(from);
+    }
+
+    let mut groups = HashMap::new();
+    while let Some(first) = neighbours.keys().next().cloned() {
+        let mut open = vec![first.clone()];
+        while let Some(name) = open.pop() {
+            open.extend(neighbours.remove(&name).unwrap_or_default());
+            groups.insert(name, first.clone());
+        }
+    }
+    groups
+}
+
+/// Each document that names a job, with that job.
+fn references(documents: &DocumentSet) -> impl Iterator<Item = (JobName, JobName)> {
+    let mut queues = Vec::new();
     for (key, document) in documents.others().filter(|(_, it)| it.text.contains(r#""enqueue":"#)) {
         let document = serde_json::from_str(&document.text).unwrap_or_default();
-        add_queues(&document, &key.namespace, &mut names);
+        add_queues(&document, &key.namespace, &mut queues);
     }
-    names.into_iter()
+
+    let queues = queues.into_iter().map(|queue| (OTHER_DOCUMENTS.into(), queue.into()));
+    queues.chain(Documents::job_references(documents.jobs()))
 }
 
 /// Adds the job of each Enqueue filter in `value`.
@@ -139,16 +170,18 @@ mod tests {
         )
     }
 
-    /// Twenty jobs, a graph of two of them, and a route that enqueues for a third.
+    /// Twenty jobs, and a route that enqueues for one. Each even one from 10 follows the next, and
+    /// `step` follows `root`.
     fn configuration(prefix: &str, root: usize, step: usize, queue: usize) -> ConfigState {
         let mut text = format!(
             "apiVersion: gateway.networking.k8s.io/v1\nkind: HTTPRoute\nmetadata: {{name: hook}}\n\
              spec: {{rules: [{{filters: [{{type: Enqueue, enqueue: {{job: {prefix}{queue}}}}}]}}]}}\n"
         );
         for number in 0..20 {
-            let fields = match number == step {
-                true => format!("dependsOn: [{prefix}{root}]"),
-                false => "schedule: '@daily'".into(),
+            let fields = match number {
+                _ if number == step => format!("dependsOn: [{prefix}{root}]"),
+                10.. if number % 2 == 0 => format!("dependsOn: [{prefix}{}]", number + 1),
+                _ => "schedule: '@daily'".into(),
             };
             text += &job(&format!("{prefix}{number}"), &fields);
         }
@@ -177,7 +210,7 @@ mod tests {
 
                 let is_last = pages.jobs_after(0) == 0;
                 let first = plan(0).unwrap();
-                assert!(first.changes.len() < 15);
+                assert!(first.changes.len() <= 5);
                 commit(&mut current, first);
                 if is_last {
                     break;

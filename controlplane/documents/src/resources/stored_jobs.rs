@@ -61,6 +61,20 @@ impl Documents {
         read
     }
 
+    /// Each job that names another job, with that name.
+    pub(crate) fn job_references(jobs: &JobDocuments) -> Vec<(JobName, JobName)> {
+        let mut references = Vec::new();
+
+        for name in jobs.dependent() {
+            let mut alone = Self::default();
+            alone.read_job(name, &jobs.text(name).unwrap_or_default());
+
+            let named = alone.model.jobs.iter().flat_map(|job| names_before(job));
+            references.extend(named.map(|other| (name.clone(), other)));
+        }
+        references
+    }
+
     fn read_job(&mut self, name: &str, text: &str) {
         let file: Arc<str> = job_key(name).to_string().into();
         match serde_json::from_str(text) {

@@ -76,6 +76,17 @@ impl DocumentSet {
         self.others.compare(&before.others, |key, now, then| see(key, now, then));
     }
 
+    /// The documents other than jobs that were added, edited or removed since `before`.
+    pub(crate) fn changed_others<'a>(&'a self, before: &'a Self) -> Vec<&'a Key> {
+        let mut keys = Vec::new();
+        self.compare_others(before, |key, now, then| {
+            if now.map(|it| &it.text) != then.map(|it| &it.text) {
+                keys.push(key);
+            }
+        });
+        keys
+    }
+
     /// A copy of the set without its jobs.
     pub(crate) fn without_jobs(&self) -> Self {
         self.with_jobs(JobDocuments::default())
