@@ -24,8 +24,12 @@ use crate::api::{USER_HEADER, read_token};
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Response timeout of the [`TRANSFERS`], whose work grows with the number of jobs.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(600);
-const TRANSFERS: [&str; 3] =
-    ["/api/v1/cluster/backup", "/api/v1/cluster/restore", "/api/v1/cluster/restore/pages"];
+const TRANSFERS: [&str; 4] = [
+    "/api/v1/cluster/backup",
+    "/api/v1/cluster/restore",
+    "/api/v1/cluster/restore/pages",
+    "/api/v1/cluster/restore/preview",
+];
 
 /// Address of an admin port: `127.0.0.1:9901`, or `https://HOST:PORT` for TLS.
 #[derive(Clone, Debug, PartialEq, Eq)]

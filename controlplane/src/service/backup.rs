@@ -48,6 +48,9 @@ pub struct Backup {
     /// nodes suffice. By default such a cluster stays without one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) replicates: bool,
+    /// In a request for a preview: leave out `before` and `after` of the documents.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) omits_texts: bool,
     /// In a backup of `--all`: the cluster had no tasks, so that the backup needs no file for them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_no_tasks: bool,
@@ -100,6 +103,12 @@ impl Backup {
         Self { identity: Some(ClusterIdentity::default()), ..self }
     }
 
+    /// Makes a preview of this backup only name the documents.
+    #[must_use]
+    pub fn without_texts(self) -> Self {
+        Self { omits_texts: true, ..self }
+    }
+
     /// This backup with other documents.
     pub(super) fn with_state(&self, state: ConfigState) -> Self {
         Self { state: state.into(), ..self.clone() }
@@ -147,6 +156,7 @@ impl ControlPlane {
             paused: self.jobs.paused().map_err(unavailable)?,
             identity: self.identity_for_backup()?,
             replicates: false,
+            omits_texts: false,
             has_no_tasks: false,
         })
     }

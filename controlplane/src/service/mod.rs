@@ -90,6 +90,22 @@ pub trait DataPath: Send + Sync + 'static {
     fn documents(&self) -> LoadedDocuments;
 }
 
+/// Whether a change is written, or only planned.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum WriteMode {
+    Commit,
+    /// A dry run whose response has the old and the new text of each document.
+    Preview,
+    /// A dry run whose response only names the documents.
+    Check,
+}
+
+impl WriteMode {
+    fn of(dry_run: bool) -> Self {
+        if dry_run { Self::Preview } else { Self::Commit }
+    }
+}
+
 /// The reason that a configuration change was not written.
 #[derive(Debug)]
 pub(crate) enum WriteError {
@@ -220,7 +236,7 @@ impl ControlPlane {
         writer: &Writer,
         request: &ApplyRequest,
     ) -> Result<Written, WriteError> {
-        self.write(writer, "apply", request.dry_run, |state| {
+        self.write(writer, "apply", WriteMode::of(request.dry_run), |state| {
             plan_apply(&self.compiler, state, &request.files)
         })
     }
@@ -232,12 +248,12 @@ impl ControlPlane {
     ) -> Result<Written, WriteError> {
         let DeleteRequest { key, others, .. } = request;
         if !others.is_empty() {
-            return self.write(writer, "delete", request.dry_run, |state| {
+            return self.write(writer, "delete", WriteMode::of(request.dry_run), |state| {
                 plan_delete_all(&self.compiler, state, others.iter().chain([key]))
             });
         }
         let what = format!("delete {key}");
-        self.write(writer, &what, request.dry_run, |state| {
+        self.write(writer, &what, WriteMode::of(request.dry_run), |state| {
             plan_delete(&self.compiler, state, &request.key)
         })
     }
@@ -250,7 +266,7 @@ impl ControlPlane {
         let what = format!("rollback {}", request.revision);
         let on_effect = if request.force { OnEffect::Warn } else { OnEffect::RefuseRollback };
 
-        self.write_checked(writer, &what, request.dry_run, on_effect, |state| {
+        self.write_checked(writer, &what, WriteMode::of(request.dry_run), on_effect, |state| {
             if request.expected_revision.is_some_and(|expected| expected != state.revision()) {
                 let message =
                     "the configuration has changed since the preview; preview the rollback again";
@@ -276,22 +292,23 @@ impl ControlPlane {
         &self,
         writer: &Writer,
         what: &str,
-        dry_run: bool,
+        mode: WriteMode,
         plan: impl Fn(&ConfigState) -> Result<Plan, PlanError>,
     ) -> Result<Written, WriteError> {
-        self.write_checked(writer, what, dry_run, OnEffect::Warn, plan)
+        self.write_checked(writer, what, mode, OnEffect::Warn, plan)
     }
 
     fn write_checked(
         &self,
         writer: &Writer,
         what: &str,
-        dry_run: bool,
+        mode: WriteMode,
         on_effect: OnEffect,
         plan: impl Fn(&ConfigState) -> Result<Plan, PlanError>,
     ) -> Result<Written, WriteError> {
         self.require_initial_config(writer)?;
         let _one_at_a_time = lock(&self.writing);
+        let dry_run = mode != WriteMode::Commit;
         let id = random();
         let mut sent = None;
         let before = self.known().revision();
@@ -306,7 +323,7 @@ impl ControlPlane {
             self.require_features(&changes, dry_run)?;
             let spec = placement::changed_spec(&state, &changes);
             let replication = self.plan_replication(spec, &state, &changes)?;
-            let outcome = |change| views::outcome(&state, change, dry_run);
+            let outcome = |change| views::outcome(&state, change, mode == WriteMode::Preview);
             let mut documents: Vec<Outcome> = changes.iter().map(outcome).collect();
             let as_before =
                 |key| Outcome { key, action: Action::Unchanged, before: None, after: None };

@@ -6,12 +6,13 @@
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
+use documents::configuration::plan::PlanError;
 use documents::configuration::{RestorePages, Writer};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::identity::IdentityPlan;
-use super::{Backup, ControlPlane, WriteError, lock};
+use super::{Backup, ControlPlane, WriteError, WriteMode, lock};
 use crate::api::Written;
 
 /// Maximum size of an upload. The smallest jobs take four times their stored size, and the last
@@ -75,10 +76,9 @@ struct Upload {
 pub(super) struct UploadSlot(Arc<Mutex<Option<Upload>>>);
 
 fn unknown_upload() -> WriteError {
-    WriteError::Refused(
-        "this node lacks the uploaded backup: it has restarted, or another restore has begun"
-            .into(),
-    )
+    let reason =
+        "this node lacks the uploaded backup: it has restarted, or another restore has begun";
+    WriteError::Plan(PlanError::Missing(reason.into()))
 }
 
 /// Frees the memory of the upload `id` once its client has gone.
@@ -144,22 +144,22 @@ impl ControlPlane {
 
         let page = match &request.step {
             PageStep::Upload { offset, text } => {
-                upload.content.append(*offset, text).map(|()| None)
+                upload.content.append(*offset, text).map(|()| RestoredPage::default())
             }
-            PageStep::Preview(index) => upload
-                .content
-                .backup()
-                .and_then(|it| self.preview_page(writer, it, *index))
-                .map(Some),
-            PageStep::Restore => self.restore_page(writer, upload).map(Some),
+            PageStep::Preview(index) => {
+                upload.content.backup().and_then(|it| self.preview_page(writer, it, *index))
+            }
+            PageStep::Restore => self.restore_page(writer, upload),
         };
-
         upload.last_used = Instant::now();
-        let goes_on = page.as_ref().is_ok_and(|it| it.as_ref().is_none_or(|it| it.remaining > 0));
+
+        // A restore may follow the last page of a preview.
+        let is_restore = matches!(request.step, PageStep::Restore);
+        let goes_on = page.as_ref().is_ok_and(|page| page.remaining > 0 || !is_restore);
         if !goes_on {
             *slot = None;
         }
-        page.map(Option::unwrap_or_default)
+        page
     }
 
     fn preview_page(
@@ -172,14 +172,10 @@ impl ControlPlane {
         let pages = RestorePages::new(&current, &backup.state);
         let state = pages.state(index);
 
-        let mut written = match index {
-            0 => self.preview_restore(writer, &backup.with_state(state))?,
-            _ => self.write_documents(writer, &state, true)?,
+        let written = match index {
+            0 => self.preview_restore(writer, &backup.with_state(state).without_texts())?,
+            _ => self.write_documents(writer, &state, WriteMode::Check)?,
         };
-        for outcome in &mut written.documents {
-            outcome.before = None;
-            outcome.after = None;
-        }
         Ok(RestoredPage { written, remaining: pages.jobs_after(index) })
     }
 

@@ -10,7 +10,7 @@ use jobs::JobError;
 
 use super::backup::unavailable;
 use super::replication::warning;
-use super::{Backup, ControlPlane, WriteError, now_ms};
+use super::{Backup, ControlPlane, WriteError, WriteMode, now_ms};
 use crate::api::{Action, Fault, Outcome, Written};
 use crate::cluster::Cluster;
 use crate::placement::{
@@ -43,7 +43,8 @@ impl ControlPlane {
     ) -> Result<Written, WriteError> {
         let identity = self.plan_identity(backup)?;
         let Fitted { state, warnings } = self.fit(backup)?;
-        let mut written = self.write_documents(writer, &state, true)?;
+        let mode = if backup.omits_texts { WriteMode::Check } else { WriteMode::Preview };
+        let mut written = self.write_documents(writer, &state, mode)?;
 
         written.warnings.extend(warnings);
         written.warnings.extend(identity.warnings);
@@ -111,14 +112,14 @@ impl ControlPlane {
         let Fitted { state, warnings } = self.fit(backup)?;
 
         let mut written = if self.known().revision() > 0 {
-            self.write_documents(writer, &state, false)?
+            self.write_documents(writer, &state, WriteMode::Commit)?
         } else if spec_of(&state).is_none() {
             self.adopt_history(writer, state)?
         } else {
             // Only a change can begin replication, since it places the first copies.
             let history = self.fit_links(&backup.state).state;
             self.adopt_history(writer, without_replication(&history, now_ms()).unwrap_or(history))?;
-            self.write_documents(writer, &state, false)?
+            self.write_documents(writer, &state, WriteMode::Commit)?
         };
 
         written.warnings.extend(warnings);
@@ -201,9 +202,9 @@ impl ControlPlane {
         &self,
         writer: &Writer,
         wanted: &ConfigState,
-        dry_run: bool,
+        mode: WriteMode,
     ) -> Result<Written, WriteError> {
-        self.write(writer, WHAT, dry_run, |state| {
+        self.write(writer, WHAT, mode, |state| {
             plan_documents(&self.compiler, state, wanted.documents())
         })
     }

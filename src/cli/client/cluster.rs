@@ -265,10 +265,10 @@ fn restore(options: &RestoreOptions) -> Result<(), String> {
         return Err(reason.clone());
     }
 
-    let documents = DocumentClient { admin: &client, status: &status };
+    let documents = DocumentClient::prepare(&client, &status, &backup).map_err(not_begun)?;
     let runs = if options.dry_run { String::new() } else { backup.assumed_runs() };
     if !runs.is_empty() {
-        documents.check(&backup).map_err(not_begun)?;
+        documents.check().map_err(not_begun)?;
 
         let options = RunOptions { continues: false, has_documents: true };
         let restored =
@@ -277,8 +277,8 @@ fn restore(options: &RestoreOptions) -> Result<(), String> {
     }
 
     let restored = match options.dry_run {
-        true => documents.preview(&backup),
-        false => documents.restore(&backup),
+        true => documents.preview(),
+        false => documents.restore(),
     };
     let restored = restored.map_err(|error| match error {
         DocumentError::Incomplete { .. } => {

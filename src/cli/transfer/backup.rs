@@ -297,7 +297,8 @@ pub(crate) fn restore_all(
         require_database_zero(directory)?;
     }
 
-    let document_client = DocumentClient { admin, status: &status };
+    let document_client =
+        DocumentClient::prepare(admin, &status, configuration).map_err(not_begun)?;
     let task_client = TaskClient { admin, status: &status };
     let run_client = RunClient { admin, status: &status };
     let imports_tasks = scope.has_tasks && !tasks.is_empty();
@@ -305,7 +306,7 @@ pub(crate) fn restore_all(
 
     // A cluster that refuses the documents must not be left with the state of their jobs.
     if imports_jobs {
-        document_client.check(configuration).map_err(not_begun)?;
+        document_client.check().map_err(not_begun)?;
     }
     if imports_tasks {
         task_client.begin(tasks).map_err(|error| not_begun(format!("--tasks: {error}")))?;
@@ -328,7 +329,7 @@ pub(crate) fn restore_all(
     let imported = imports_tasks.then(|| task_client.import(tasks)).transpose();
     let imported = imported.map_err(|error| incomplete(error.to_string()))?;
 
-    let written = document_client.restore(configuration).map_err(|error| {
+    let written = document_client.restore().map_err(|error| {
         let has_begun = imports_jobs || matches!(error, DocumentError::Incomplete { .. });
         if has_begun { incomplete(error.to_string()) } else { error.to_string() }
     })?;

@@ -1,6 +1,6 @@
 //! Sends the documents of a backup to a node: in one request if they fit, and otherwise in pages.
 
-use controlplane::api::{CallError, Client, Status, Written};
+use controlplane::api::{CallError, Client, Rejection, Status, Written};
 use controlplane::{Backup, PageRequest, PageStep, RestoredPage};
 use documents::resources::MAX_FILE;
 
@@ -10,8 +10,8 @@ const RESTORE: &str = "/api/v1/cluster/restore";
 const PREVIEW: &str = "/api/v1/cluster/restore/preview";
 const PAGES: &str = "/api/v1/cluster/restore/pages";
 
-/// The largest request body that a node accepts.
-const MAX_REQUEST_BYTES: usize = 2 * MAX_FILE as usize;
+/// The largest request body that a node accepts, less the field that a preview adds.
+const MAX_REQUEST_BYTES: usize = 2 * MAX_FILE as usize - 64;
 /// Size of an uploaded part. Its escapes at most double it, so that a request has under 64 MiB.
 const PART_BYTES: usize = 31 << 20;
 
@@ -20,6 +20,8 @@ const PART_BYTES: usize = 31 << 20;
 pub(crate) enum DocumentError {
     #[error("{0}")]
     Failed(String),
+    #[error(transparent)]
+    Encoding(#[from] serde_json::Error),
     #[error("the backup exceeds one request, and the node runs an older release; upgrade it")]
     OldNode,
     #[error("{cause}\nat least {restored} documents are restored, and up to {remaining} are not")]
@@ -32,22 +34,48 @@ impl From<CallError> for DocumentError {
     }
 }
 
-/// A node's admin port, and its status.
+/// A node's admin port, its status, and the backup whose documents it is to get.
 pub(crate) struct DocumentClient<'a> {
-    pub(crate) admin: &'a Client,
-    pub(crate) status: &'a Status,
+    admin: &'a Client,
+    status: &'a Status,
+    backup: &'a Backup,
+    /// The ID under which the node has the backup, if that exceeds one request.
+    upload: Option<u64>,
 }
 
-impl DocumentClient<'_> {
+impl<'a> DocumentClient<'a> {
+    /// Uploads the backup if it exceeds one request. That changes no document.
+    pub(crate) fn prepare(
+        admin: &'a Client,
+        status: &'a Status,
+        backup: &'a Backup,
+    ) -> Result<Self, DocumentError> {
+        let json = serde_json::to_string(backup)?;
+        let upload = (json.len() > MAX_REQUEST_BYTES).then(net::runtime::random);
+        let client = Self { admin, status, backup, upload };
+
+        if let Some(upload) = upload {
+            client.send(upload, &json)?;
+        }
+        Ok(client)
+    }
+
     /// Replaces the node's documents with those of the backup.
-    pub(crate) fn restore(&self, backup: &Backup) -> Result<Written, DocumentError> {
-        let Some(upload) = self.upload(backup)? else { return Ok(self.post(RESTORE, backup)?) };
+    pub(crate) fn restore(&self) -> Result<Written, DocumentError> {
+        let Some(upload) = self.upload else { return Ok(self.post(RESTORE, self.backup)?) };
         eprintln!("warning: the backup is restored in pages, without its history of revisions");
+
+        let mut response = self.step(upload, PageStep::Restore);
+        // The node drops an idle upload, and the tasks may have taken long.
+        if matches!(response, Err(CallError::Refused(Rejection { status: 404, .. }))) {
+            self.send(upload, &serde_json::to_string(self.backup)?)?;
+            response = self.step(upload, PageStep::Restore);
+        }
 
         let mut all = Written::default();
         let mut remaining = None;
         let cause = loop {
-            let page = match self.step(upload, PageStep::Restore) {
+            let page = match response {
                 Ok(page) => page,
                 Err(error) => break error_message(error),
             };
@@ -59,29 +87,32 @@ impl DocumentClient<'_> {
             if remaining.replace(page.remaining).is_some_and(|before| before <= page.remaining) {
                 break "the jobs change during the restore".into();
             }
+            response = self.step(upload, PageStep::Restore);
         };
 
-        let remaining = remaining.unwrap_or_else(|| backup.documents());
+        let remaining = remaining.unwrap_or_else(|| self.backup.documents());
         Err(DocumentError::Incomplete { cause, restored: all.documents.len(), remaining })
     }
 
     /// Reports what [`Self::restore`] would do.
-    pub(crate) fn preview(&self, backup: &Backup) -> Result<Written, DocumentError> {
-        self.preview_pages(backup, usize::MAX)
+    pub(crate) fn preview(&self) -> Result<Written, DocumentError> {
+        self.preview_pages(usize::MAX)
     }
 
     /// Fails if the node would refuse to begin [`Self::restore`].
-    pub(crate) fn check(&self, backup: &Backup) -> Result<(), DocumentError> {
-        self.preview_pages(backup, 1).map(drop)
+    pub(crate) fn check(&self) -> Result<(), DocumentError> {
+        self.preview_pages(1).map(drop)
     }
 
-    fn preview_pages(&self, backup: &Backup, max_pages: usize) -> Result<Written, DocumentError> {
+    fn preview_pages(&self, max_pages: usize) -> Result<Written, DocumentError> {
         let mut all = Written::default();
         // A node with `--config` keeps its documents.
-        if self.status.read_only.is_some() && backup.documents() == 0 {
+        if self.status.read_only.is_some() && self.backup.documents() == 0 {
             return Ok(all);
         }
-        let Some(upload) = self.upload(backup)? else { return Ok(self.post(PREVIEW, backup)?) };
+        let Some(upload) = self.upload else {
+            return Ok(self.post(PREVIEW, &self.backup.clone().without_texts())?);
+        };
 
         for index in 0..max_pages {
             let page = self.step(upload, PageStep::Preview(index))?;
@@ -93,15 +124,7 @@ impl DocumentClient<'_> {
         Ok(all)
     }
 
-    /// Uploads a backup that exceeds one request, and returns the ID of the upload.
-    fn upload(&self, backup: &Backup) -> Result<Option<u64>, DocumentError> {
-        let json = serde_json::to_string(backup);
-        let json = json.map_err(|error| DocumentError::Failed(error.to_string()))?;
-        if json.len() <= MAX_REQUEST_BYTES {
-            return Ok(None);
-        }
-
-        let upload = net::runtime::random();
+    fn send(&self, upload: u64, json: &str) -> Result<(), DocumentError> {
         let mut start = 0;
         while start < json.len() {
             let end = json.floor_char_boundary(start + PART_BYTES);
@@ -113,7 +136,7 @@ impl DocumentClient<'_> {
             };
             start = end;
         }
-        Ok(Some(upload))
+        Ok(())
     }
 
     fn step(&self, upload: u64, step: PageStep) -> Result<RestoredPage, CallError> {
