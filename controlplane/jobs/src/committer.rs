@@ -176,7 +176,7 @@ mod tests {
     use std::sync::mpsc;
 
     use super::*;
-    use crate::{Offer, RunId, ServiceOptions};
+    use crate::{RunId, ServiceOptions};
 
     /// A log whose commits end as the test says.
     struct SlowLog(mpsc::Receiver<Result<(), LogError>>);
@@ -196,18 +196,7 @@ mod tests {
         for (outcome, expected) in
             [(Ok(()), &["write", "read"][..]), (Err(LogError::Lost(String::new())), &[])]
         {
-            let shared = JobState::new(ServiceOptions {
-                directory: None,
-                protected_paths: Vec::new(),
-                offer: Offer::default(),
-                worker_timeout: Duration::ZERO,
-                worker_outage_factor: 1,
-                trusted: Arc::new(|| Err("nobody".into())),
-                starts_nothing: true,
-                output_limit: 0,
-                random: 1,
-                is_ending: Arc::new(|| false),
-            });
+            let shared = JobState::new(ServiceOptions::for_tests());
             let ((outcomes, log), (replied, replies)) = (mpsc::channel(), mpsc::channel());
             let mut committer = Committer::new(SlowLog(log), shared.into());
             committer.last_caught_up += Duration::from_secs(3_600);

@@ -73,6 +73,24 @@ pub struct ServiceOptions {
     pub is_ending: Arc<dyn Fn() -> bool + Send + Sync>,
 }
 
+#[cfg(test)]
+impl ServiceOptions {
+    pub(crate) fn for_tests() -> Self {
+        Self {
+            directory: None,
+            protected_paths: Vec::new(),
+            offer: Offer::default(),
+            worker_timeout: Duration::ZERO,
+            worker_outage_factor: 1,
+            trusted: Arc::new(|| Err("nobody".into())),
+            starts_nothing: true,
+            output_limit: 0,
+            random: 1,
+            is_ending: Arc::new(|| false),
+        }
+    }
+}
+
 /// Runs a node's job scheduler and worker.
 pub struct JobService {
     pub(super) shared: Arc<JobState>,

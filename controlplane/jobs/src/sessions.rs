@@ -88,9 +88,16 @@ impl Sessions {
         heartbeat: Heartbeat,
         now: Timestamp,
     ) -> Result<Channel, ProtocolError> {
-        if heartbeat.epoch.is_some_and(|epoch| epoch != self.epoch) {
+        let epoch = heartbeat.epoch.unwrap_or(self.epoch);
+        if epoch < self.epoch {
             return Err(ProtocolError::WrongEpoch(self.epoch));
         }
+        // A later epoch is that of a successor, or of the cluster that a recovery has replaced. Only
+        // in the second case does the commit succeed, without which the worker gets no response.
+        if epoch > self.epoch && heartbeat.channel.is_none() {
+            scheduler.require_commit();
+        }
+
         self.check_instance(scheduler, worker, &heartbeat)?;
         let known = self.shared.outboxes.channel(worker, heartbeat.session);
         let channel = match (known, heartbeat.channel) {
@@ -223,6 +230,30 @@ impl Sessions {
             if self.uptime - *since >= CORDON_EXPIRY {
                 let _ = scheduler.drain(*worker, false);
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{ServiceOptions, State};
+
+    #[test]
+    fn a_worker_with_a_later_epoch_gets_its_session_only_with_a_commit() {
+        let now = Timestamp::UNIX_EPOCH;
+        let mut scheduler = Scheduler::new(State::default(), Vec::new(), 0, now);
+        let shared = JobState::new(ServiceOptions::for_tests());
+        let mut sessions = Sessions::new(&mut scheduler, shared.into(), 2);
+        scheduler.take();
+
+        for (epoch, is_accepted, commits) in [(1, false, false), (2, true, false), (3, true, true)]
+        {
+            let heartbeat = Heartbeat { epoch: Some(epoch), session: 1, ..Heartbeat::default() };
+            let channel = sessions.receive(&mut scheduler, WorkerId(epoch), heartbeat, now);
+
+            assert_eq!(channel.is_ok(), is_accepted, "{epoch}");
+            assert_eq!(!scheduler.take().0.is_empty(), commits, "{epoch}");
         }
     }
 }

@@ -45,8 +45,8 @@ pub(super) struct LightTransport {
     heartbeats: Mutex<LightClient>,
     polls: Mutex<LightClient>,
     backoff: Mutex<Backoff>,
-    /// The highest scheduler epoch (leadership term) seen. It never decreases, so that a deposed
-    /// scheduler cannot start a session with this worker.
+    /// The highest scheduler epoch (leadership term) seen, so that a deposed scheduler cannot start
+    /// a session with this worker. Only a session with a recovered cluster lowers it.
     epoch: Cell<u64>,
     nodes_checksum: Cell<u32>,
     timeout: Cell<Duration>,
@@ -147,6 +147,7 @@ impl Transport for LightTransport {
             self.nodes_checksum.set(checksum(&nodes));
             self.heartbeats.lock().await.set_nodes(nodes);
         }
+        self.epoch.set(channel.epoch);
         self.timeout.set(timeout);
         self.fleet_size.set(workers);
         self.failures.set(0);

@@ -501,6 +501,11 @@ impl Scheduler {
         self.changes.push(change);
     }
 
+    /// Records a change without an effect, so that the next commit fails if another node has taken over.
+    pub(crate) fn require_commit(&mut self) {
+        self.record(self.model.state.skip_runs(RunId(0)));
+    }
+
     fn record_some(&mut self, change: Option<Change>) {
         if let Some(change) = change {
             self.record(change);
