@@ -49,7 +49,7 @@ const MAX_BATCH_INTERVAL: Duration = Duration::from_millis(10);
 const DRAIN_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a new scheduler waits for heartbeats before it treats workers as absent.
 const SETTLED: Duration = Duration::from_secs(3);
-/// Minimum interval between two counts of the waiting runs, each of which reads the whole queue.
+/// Minimum interval between two counts of the waiting runs, each of which reads thousands of them.
 const WAITING_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between two searches for jobs that no worker can run.
 const BLOCKED_INTERVAL: Duration = Duration::from_secs(2);

@@ -20,6 +20,9 @@ use crate::state::{Change, JobRecord, WorkerId};
 
 /// Maximum number of due jobs that [`Scheduler::waiting_for_workers`] reads.
 const MAX_COUNTED_JOBS: usize = 1_000;
+/// Maximum number of queue entries that it reads. Further ones count as one run each, since reading
+/// a million would leave no time to start them.
+const MAX_EXAMINED_RUNS: usize = 10_000;
 
 /// Returns the index of a job's timer queue (0 for commands, 1 for HTTP) and the time at which the
 /// job may next be due. That is `now` for a job without stored state (`record`). `None` if it will
@@ -206,9 +209,13 @@ impl Scheduler {
         let blocked = (0..).zip(&self.timetables).filter(|(kind, _)| !self.workers.can(*kind));
         let due = blocked
             .flat_map(|(_, it)| it.peek(&mut Cursor::default(), self.clock, MAX_COUNTED_JOBS));
-        let queued = self.queue.runs().filter(|(at, id)| self.has_place(*id, *at));
+
+        let examined = self.queue.runs().take(MAX_EXAMINED_RUNS);
+        let queued = examined.filter(|(at, id)| self.has_place(*id, *at));
         let queued: usize = queued.map(|(_, id)| 1 + self.tasks_waiting_beside(id)).sum();
-        queued + due.filter(is_due).collect::<HashSet<_>>().len()
+        let further = self.queue.len().min(self.turns.len()).saturating_sub(MAX_EXAMINED_RUNS);
+
+        queued + further + due.filter(is_due).collect::<HashSet<_>>().len()
     }
 
     pub(super) fn decide(

@@ -69,6 +69,11 @@ impl RunQueue {
         self.0.values().flatten().map(|(_, since, run)| (*since, *run))
     }
 
+    /// The number of entries, including stale ones.
+    pub(super) fn len(&self) -> usize {
+        self.0.values().map(BTreeSet::len).sum()
+    }
+
     /// The timestamp and run ID at the head of up to `max` queues, of which there is one per set of
     /// worker requirements. The entries may be stale.
     pub(super) fn oldest_runs(&self, max: usize) -> impl Iterator<Item = (Timestamp, RunId)> {

@@ -189,3 +189,15 @@ fn edits_of_the_schedule_repeat_no_instant_that_has_succeeded() {
         assert_eq!(complete(&mut harness), 0, "the same instants");
     }
 }
+
+#[test]
+#[ignore = "ci: slow"]
+fn a_long_queue_is_counted_whole() {
+    let mut harness = Harness::new(&[job("a", "")]);
+    for _ in 0..10_500 {
+        harness.scheduler.run("a", harness.now).expect("a run");
+    }
+    harness.scheduler.advance(harness.now);
+
+    assert_eq!(harness.scheduler.running() + harness.scheduler.waiting_for_workers(), 10_500);
+}
