@@ -33,11 +33,16 @@ pub(super) async fn run(
         held = descriptor_share::take(&assignment) => held,
     };
 
+    let is_request = matches!(assignment.action, Action::Http(_));
     let (file, workspace) = loop {
         let file_path = path.clone();
         let open_workspace = workspace_opener(&assignment, &context);
         let space = context.space.clone();
-        let create_files = move || match OutputFile::create(&file_path, space) {
+        let create_output = move || match is_request {
+            true => Ok(OutputFile::deferred(&file_path, space)),
+            false => OutputFile::create(&file_path, space),
+        };
+        let create_files = move || match create_output() {
             Ok(file) => (Ok(file), open_workspace()),
             Err(error) => (Err(error), Ok(None)),
         };

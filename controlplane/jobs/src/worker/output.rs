@@ -44,7 +44,8 @@ impl Excess {
 /// The output file of an attempt. Its methods block.
 #[derive(Debug)]
 pub(super) struct OutputFile {
-    file: File,
+    /// `None` while the output is only in `content`.
+    file: Option<File>,
     path: PathBuf,
     space: Arc<OutputSpace>,
     written: u64,
@@ -61,22 +62,38 @@ impl OutputFile {
     /// # Errors
     /// On an I/O error.
     pub(super) fn create(path: &Path, space: Arc<OutputSpace>) -> io::Result<Self> {
+        let mut output = Self::deferred(path, space);
+        output.open()?;
+        Ok(output)
+    }
+
+    /// Creates the file only once the output outgrows a segment, or at [`Output::publish`]. A file
+    /// takes a quarter of the CPU time of a short request.
+    pub(super) fn deferred(path: &Path, space: Arc<OutputSpace>) -> Self {
         space.begin(path);
 
-        let mut options = OpenOptions::new();
-        let file = options.write(true).create(true).truncate(true).mode(0o600).open(path)?;
-        let file = host_info::descriptors::outside_reserve(file)?;
-        let path = path.to_owned();
-        let content = Some(Vec::new());
-        Ok(Self {
-            file,
-            path,
+        Self {
+            file: None,
+            path: path.to_owned(),
             space,
             written: 0,
-            content,
+            content: Some(Vec::new()),
             is_full: false,
             excess: Excess::default(),
-        })
+        }
+    }
+
+    /// The file. If it does not exist yet, it is created with the output so far.
+    fn open(&mut self) -> io::Result<&mut File> {
+        if let Some(file) = self.file.take() {
+            return Ok(self.file.insert(file));
+        }
+
+        let mut options = OpenOptions::new();
+        let file = options.write(true).create(true).truncate(true).mode(0o600).open(&self.path)?;
+        let mut file = host_info::descriptors::outside_reserve(file)?;
+        file.write_all(self.content.as_deref().unwrap_or_default())?;
+        Ok(self.file.insert(file))
     }
 
     fn append(&mut self, bytes: &[u8]) {
@@ -84,10 +101,12 @@ impl OutputFile {
             self.written += bytes.len() as u64;
             return;
         }
-        if !std::mem::replace(&mut self.is_full, true) {
+        if !std::mem::replace(&mut self.is_full, true)
+            && let Some(file) = &mut self.file
+        {
             // Remove a partial write.
-            let _ = self.file.set_len(self.written);
-            let _ = self.file.seek(SeekFrom::Start(self.written));
+            let _ = file.set_len(self.written);
+            let _ = file.seek(SeekFrom::Start(self.written));
         }
         self.excess.push(bytes);
     }
@@ -111,18 +130,28 @@ impl OutputFile {
         }
 
         self.store(&end);
-        self.space.finish(&self.path, self.written + end.len() as u64, self.content.as_deref());
+        let length = self.written + end.len() as u64;
+        if self.space.finish(&self.path, length, self.content.as_deref()) {
+            self.write(&[]);
+        }
     }
 
     /// Writes to the file, and returns whether that succeeded.
+    fn write(&mut self, bytes: &[u8]) -> bool {
+        let written = self.open().and_then(|file| file.write_all(bytes));
+        written.inspect_err(|error| tracing::warn!("some output of a job is lost: {error}")).is_ok()
+    }
+
+    /// Adds to the output, and returns whether that succeeded.
     fn store(&mut self, bytes: &[u8]) -> bool {
-        let written = self.file.write_all(bytes);
-        if let Err(error) = &written {
-            tracing::warn!("some output of a job is lost: {error}");
+        let length = self.content.as_ref().map(|content| content.len() + bytes.len());
+        let is_small = length.is_some_and(|length| length <= MAX_OUTPUT_BYTES);
+        let needs_file = self.file.is_some() || !is_small;
+        if needs_file && !self.write(bytes) {
             return false;
         }
 
-        self.content.take_if(|content| content.len() + bytes.len() > MAX_OUTPUT_BYTES);
+        self.content.take_if(|_| !is_small);
         if let Some(content) = &mut self.content {
             content.extend_from_slice(bytes);
         }
@@ -156,6 +185,11 @@ impl Output {
     pub(super) fn write(&mut self, bytes: &[u8]) {
         let masked = self.masker.push(bytes);
         self.append(&masked);
+    }
+
+    /// Lets readers see the output before the attempt ends.
+    pub(super) fn publish(&self) {
+        self.change_file(|file| _ = file.write(&[]));
     }
 
     /// Completes the file, and returns the tail of the output and the number of bytes before it.
@@ -218,6 +252,8 @@ pub(crate) fn left_out(last: &[u8]) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::protocol::OutputRequest;
+    use crate::state::RunId;
 
     const LIMIT: usize = 1 << 20;
 
@@ -260,6 +296,32 @@ mod tests {
         assert!(kept.starts_with("firstx") && kept.ends_with("xlast"));
         assert!(kept.contains(&format!("[corelane: {left_out} bytes are left out here]")));
         assert_eq!(missing, Some(left_out as u64));
+    }
+
+    #[test]
+    fn deferred_output_gets_a_file_only_if_it_is_large_or_published() {
+        let dir = std::env::temp_dir().join(format!("corelane-deferred-{}", std::process::id()));
+        std::fs::create_dir_all(&dir).unwrap();
+        let space = OutputSpace::new(dir.clone(), Vec::new());
+
+        for (run, size, is_published) in [(1, 10, false), (2, 10, true), (3, END, false)] {
+            let path = dir.join(format!("{run}.1"));
+            let file = OutputFile::deferred(&path, space.clone());
+            let mut output = Output::new(Arc::default(), file, LIMIT as u64, Masker::default());
+
+            output.write(b"head");
+            if is_published {
+                output.publish();
+            }
+            output.write(&vec![b'x'; size]);
+            output.disk.submit(|| ()).blocking_recv().unwrap();
+            assert_eq!(path.exists(), run > 1);
+
+            drop(output);
+            let stored = space.read(OutputRequest { run: RunId(run), attempt: 1, from: 0 });
+            assert_eq!(stored.unwrap(), [&b"head"[..], &vec![b'x'; size]].concat());
+        }
+        std::fs::remove_dir_all(dir).unwrap();
     }
 
     /// Bytes that the disk rejects count as omitted.

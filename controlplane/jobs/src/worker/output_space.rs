@@ -42,7 +42,7 @@ pub(crate) struct OutputSpace {
     main_writer: Mutex<Option<(JobName, u64)>>,
 }
 
-/// All output of a worker. An attempt has its own file while it runs, and afterwards if that is large.
+/// All output of a worker. An attempt may have its own file while it runs, and keeps it if that is large.
 #[derive(Debug)]
 struct StoredOutput {
     /// The run and the attempt of each file.
@@ -219,25 +219,22 @@ impl OutputSpace {
     }
 
     /// Notes that an attempt has ended, so that its file may be deleted. With its `content`, the file
-    /// moves into a segment.
-    pub(super) fn finish(&self, path: &Path, length: u64, content: Option<&[u8]>) {
-        let Some((run, attempt)) = attempt_of(path) else { return };
+    /// moves into a segment. Returns whether the file stays.
+    pub(super) fn finish(&self, path: &Path, length: u64, content: Option<&[u8]>) -> bool {
+        let Some((run, attempt)) = attempt_of(path) else { return true };
 
         self.with_files(|files| {
-            // Its run was discarded meanwhile.
-            if !files.own_files.contains(&(run, attempt)) {
-                return;
-            }
+            let is_discarded = !files.own_files.contains(&(run, attempt));
+            let mut append = |content| files.segments.append(run, attempt, content).is_ok();
+            let stays = !is_discarded && !content.is_some_and(|it| it.is_empty() || append(it));
 
-            let is_moved = content.is_some_and(|content| {
-                content.is_empty() || files.segments.append(run, attempt, content).is_ok()
-            });
-            if is_moved {
-                files.delete_file(path);
-            } else {
+            if stays {
                 files.finished.insert(path, length, SystemTime::now());
+            } else {
+                files.delete_file(path);
             }
-        });
+            stays
+        })
     }
 
     /// Deletes the output of a run's attempts, up to `last_attempt`.

@@ -2,6 +2,7 @@
 
 use std::io::ErrorKind;
 use std::net::{Ipv6Addr, SocketAddr};
+use std::pin::pin;
 use std::time::Duration;
 
 use documents::schedule::{HttpSpec, Target};
@@ -10,7 +11,7 @@ use hyper::body::Bytes;
 use net::http_client::{HttpError, is_shortage};
 use net::http_pool::{BodyError, Origin, Resend, SendError};
 use tokio::sync::oneshot;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::output::Output;
 use super::own_listeners::NoListener;
@@ -18,6 +19,9 @@ use super::{Context, shortage};
 use crate::job_state::lock;
 use crate::protocol::{Assignment, AttemptResult, HTTP_TIMEOUT};
 use crate::state::Ending;
+
+/// The time after the head of a response from which `job logs` shows its unfinished body.
+const PUBLISH_DELAY: Duration = Duration::from_millis(100);
 
 /// Why an attempt got no complete response. `server` is an address or a name.
 #[derive(Debug, thiserror::Error)]
@@ -114,8 +118,19 @@ async fn exchange(
 
     let peer = response.peer;
     let incomplete = |cause| RequestError::Body { server: server(peer), cause };
-    while let Some(chunk) = response.chunk().await.map_err(incomplete)? {
-        output.write(&chunk);
+    let mut publish = pin!(sleep(PUBLISH_DELAY));
+    let mut is_published = false;
+    loop {
+        tokio::select! {
+            chunk = response.chunk() => match chunk.map_err(incomplete)? {
+                Some(chunk) => output.write(&chunk),
+                None => break,
+            },
+            () = &mut publish, if !is_published => {
+                output.publish();
+                is_published = true;
+            }
+        }
     }
 
     let ending = if status.is_success() { Ending::Succeeded } else { Ending::Failed };
