@@ -87,7 +87,10 @@ pub fn import_all(sources: &[ImportSource]) -> Imported {
 
 fn read(text: &str, options: &ImportOptions) -> Imported {
     let documents = documents::resources::plain_documents(text);
-    match documents.have_kinds {
+
+    // A syntax error can hide the `kind` of a manifest.
+    let begins_manifest = |line: &str| line.starts_with('{') || line.starts_with("apiVersion:");
+    match documents.have_kinds || text.lines().any(begins_manifest) {
         true => cron_job::import(&documents),
         false => crontab::import(text, options),
     }

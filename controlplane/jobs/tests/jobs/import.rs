@@ -315,6 +315,14 @@ fn a_time_zone_within_the_schedule() {
     assert_eq!(jobs[0].schedule.as_deref(), Some("0 6 * * *"));
 }
 
+#[test]
+fn a_broken_manifest_is_not_read_as_a_crontab() {
+    for text in ["apiVersion: [batch/v1\nkind: CronJob\n", r#"{"spec": {,}, "kind": "CronJob"}"#] {
+        let errors = import(text, &ImportOptions::default()).errors;
+        assert!(errors.len() == 1 && !errors[0].contains("five fields"), "{errors:?}");
+    }
+}
+
 /// Documents of other kinds are skipped with a note, and invalid YAML is an error.
 #[test]
 fn a_file_with_other_documents() {
