@@ -153,9 +153,9 @@ impl ControlPlane {
         };
         upload.last_used = Instant::now();
 
-        // A restore may follow the last page of a preview.
-        let is_restore = matches!(request.step, PageStep::Restore);
-        let goes_on = page.as_ref().is_ok_and(|page| page.remaining > 0 || !is_restore);
+        // A restore follows the preview of the first page, even if that is the only one.
+        let is_preparation = matches!(request.step, PageStep::Upload { .. } | PageStep::Preview(0));
+        let goes_on = page.as_ref().is_ok_and(|page| is_preparation || page.remaining > 0);
         if !goes_on {
             *slot = None;
         }

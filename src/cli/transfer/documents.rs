@@ -10,8 +10,10 @@ const RESTORE: &str = "/api/v1/cluster/restore";
 const PREVIEW: &str = "/api/v1/cluster/restore/preview";
 const PAGES: &str = "/api/v1/cluster/restore/pages";
 
-/// The largest request body that a node accepts, less the field that a preview adds.
-const MAX_REQUEST_BYTES: usize = 2 * MAX_FILE as usize - 64;
+/// Room for the field that a preview adds to a backup.
+const PREVIEW_FIELD_BYTES: usize = 64;
+/// The largest backup that a node accepts in one request.
+const MAX_REQUEST_BYTES: usize = 2 * MAX_FILE as usize - PREVIEW_FIELD_BYTES;
 /// Size of an uploaded part. Its escapes at most double it, so that a request has under 64 MiB.
 const PART_BYTES: usize = 31 << 20;
 

@@ -145,7 +145,8 @@ pub fn plan_documents(
         None => DocumentChange::delete(key),
     };
     let mut changes = Vec::from_iter(keys.into_iter().map(change));
-    changes.sort_by(|a, b| (a.text.is_some(), &a.key.kind).cmp(&(b.text.is_some(), &b.key.kind)));
+    // Responses list the deletions first, and the jobs at the place of their kind.
+    changes.sort_by_cached_key(|change| (change.text.is_some(), change.key.kind.clone()));
 
     check_result(compiler, state, &changes)?;
     Ok(Plan { changes, unchanged: Vec::new(), warnings: Vec::new() })

@@ -58,7 +58,7 @@ impl<'a> RestorePages<'a> {
         let mut pages = Vec::new();
         for names in changed {
             let added = size(&names);
-            if bytes > 0 && bytes + added > PAGE_BYTES {
+            if !page.is_empty() && bytes + added > PAGE_BYTES {
                 pages.push(std::mem::take(&mut page));
                 bytes = 0;
             }

@@ -197,7 +197,7 @@ impl Scheduler {
     }
 
     /// The number of runs that wait only for a worker. While no worker is connected, due jobs get
-    /// no run, so up to 1,000 due jobs are counted too.
+    /// no run, so up to 1,000 due jobs are counted too. Above 10,000 queued runs it is an estimate.
     #[must_use]
     pub fn waiting_for_workers(&self) -> usize {
         let is_due = |name: &JobName| {

@@ -503,6 +503,7 @@ impl Scheduler {
 
     /// Records a change without an effect, so that the next commit fails if another node has taken over.
     pub(crate) fn require_commit(&mut self) {
+        // The numbers of runs are above 0 anyway.
         self.record(self.model.state.skip_runs(RunId(0)));
     }
 

@@ -70,7 +70,7 @@ impl Scheduler {
         let jobs = paused.into_iter().filter(|job| is_applied || is_new(job));
         self.pending_restore.paused = jobs.collect();
         self.pending_restore.since = now;
-        if self.pending_restore.expects_documents(now) {
+        if self.pending_restore.last_step.is_some() {
             self.pending_restore.expect_documents(now);
         }
 
@@ -93,5 +93,24 @@ impl Scheduler {
                 self.record(Change::Pause(job));
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::State;
+
+    #[test]
+    fn each_page_extends_the_wait_for_documents_even_after_a_slow_one() {
+        let start = Timestamp::UNIX_EPOCH;
+        let mut scheduler = Scheduler::new(State::default(), Vec::new(), 0, start);
+        scheduler.pending_restore.expect_documents(start);
+
+        let late = start + 2 * MAX_STEP_INTERVAL;
+        scheduler.restore(Restore { at_ms: 0, paused: BTreeSet::new(), is_applied: true }, late);
+
+        assert!(scheduler.pending_restore.expects_documents(late));
+        assert!(!scheduler.pending_restore.expects_documents(late + MAX_STEP_INTERVAL));
     }
 }

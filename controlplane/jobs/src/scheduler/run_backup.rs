@@ -49,6 +49,9 @@ struct SavedJob {
     at_most_once: bool,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     unfinished: Vec<SavedRun>,
+    /// Whether an earlier page has the job, so that this entry only adds unfinished runs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    continued: bool,
 }
 
 /// An unfinished run. It stands for all of its items and later steps.
@@ -178,6 +181,7 @@ fn save_job(model: &Model, name: &str) -> Option<SavedJob> {
         job: job.clone(),
         at_most_once,
         unfinished,
+        continued: false,
     })
 }
 
@@ -218,8 +222,11 @@ fn paginate(jobs: impl Iterator<Item = SavedJob>) -> Vec<Vec<SavedJob>> {
             // Equal requests stay together, since a restore counts them.
             let is_new_time = job.unfinished.last().is_none_or(|it| it.scheduled != run.scheduled);
             if bytes >= PAGE_RUN_BYTES && is_new_time {
-                let unfinished = std::mem::take(&mut job.unfinished);
-                page.push(SavedJob { unfinished, ..job.clone() });
+                if !job.unfinished.is_empty() {
+                    let unfinished = std::mem::take(&mut job.unfinished);
+                    page.push(SavedJob { unfinished, ..job.clone() });
+                    job.continued = true;
+                }
                 pages.push(std::mem::take(&mut page));
                 bytes = 0;
             }
@@ -238,6 +245,10 @@ fn paginate(jobs: impl Iterator<Item = SavedJob>) -> Vec<Vec<SavedJob>> {
 impl SavedJob {
     /// The unfinished runs that `state` neither has nor has had.
     fn missing_runs(&self, state: &State) -> Vec<&SavedRun> {
+        if self.unfinished.is_empty() {
+            return Vec::new();
+        }
+
         // Requests that arrive together can be equal, so each run of `state` stands for only one.
         let mut requests = BTreeMap::<_, usize>::new();
         for id in state.runs_of(&self.job).all() {
@@ -253,7 +264,9 @@ impl SavedJob {
             }
 
             let count = requests.entry((run.scheduled, run.parameters.clone())).or_default();
-            std::mem::replace(count, count.saturating_sub(1)) == 0
+            let is_missing = *count == 0;
+            *count = count.saturating_sub(1);
+            is_missing
         };
         self.unfinished.iter().filter(is_missing).collect()
     }
@@ -349,6 +362,11 @@ impl Scheduler {
         may_continue: bool,
         now: Timestamp,
     ) -> Option<SkippedRuns> {
+        if saved.continued {
+            let lost = Vec::from_iter(saved.unfinished.iter().filter(|_| !may_continue));
+            return skipped_runs(&saved.job, &lost, None, now);
+        }
+
         let state = &self.model.state;
         let has_document = self.model.jobs.contains(&saved.job);
         // An absent job without runs is the leftover of a restore that has failed.

@@ -7,6 +7,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use net::http_client::is_shortage;
+
 use super::disk::Disk;
 use super::mask::Masker;
 use super::output_segments::MAX_OUTPUT_BYTES;
@@ -49,7 +51,7 @@ pub(super) struct OutputFile {
     path: PathBuf,
     space: Arc<OutputSpace>,
     written: u64,
-    /// A copy of the file, while that is small enough for a segment.
+    /// The output, while it is small enough for a segment or has no file.
     content: Option<Vec<u8>>,
     /// Whether a write has found no room. The output is then truncated as at its size limit.
     is_full: bool,
@@ -131,27 +133,32 @@ impl OutputFile {
 
         self.store(&end);
         let length = self.written + end.len() as u64;
-        if self.space.finish(&self.path, length, self.content.as_deref()) {
-            self.write(&[]);
+        let content = self.content.as_deref().filter(|it| it.len() <= MAX_OUTPUT_BYTES);
+        if self.space.finish(&self.path, length, content)
+            && let Err(error) = self.open()
+        {
+            tracing::warn!("the output of a job is lost: {error}");
+            self.space.count_loss();
         }
-    }
-
-    /// Writes to the file, and returns whether that succeeded.
-    fn write(&mut self, bytes: &[u8]) -> bool {
-        let written = self.open().and_then(|file| file.write_all(bytes));
-        written.inspect_err(|error| tracing::warn!("some output of a job is lost: {error}")).is_ok()
     }
 
     /// Adds to the output, and returns whether that succeeded.
     fn store(&mut self, bytes: &[u8]) -> bool {
         let length = self.content.as_ref().map(|content| content.len() + bytes.len());
         let is_small = length.is_some_and(|length| length <= MAX_OUTPUT_BYTES);
-        let needs_file = self.file.is_some() || !is_small;
-        if needs_file && !self.write(bytes) {
-            return false;
+
+        if self.file.is_some() || !is_small {
+            match self.open().and_then(|file| file.write_all(bytes)) {
+                Ok(()) => _ = self.content.take_if(|_| !is_small),
+                // The output stays in memory until a descriptor is free.
+                Err(error) if self.file.is_none() && is_shortage(&error) => {}
+                Err(error) => {
+                    tracing::warn!("some output of a job is lost: {error}");
+                    return false;
+                }
+            }
         }
 
-        self.content.take_if(|_| !is_small);
         if let Some(content) = &mut self.content {
             content.extend_from_slice(bytes);
         }
@@ -189,7 +196,7 @@ impl Output {
 
     /// Lets readers see the output before the attempt ends.
     pub(super) fn publish(&self) {
-        self.change_file(|file| _ = file.write(&[]));
+        self.change_file(|file| _ = file.open());
     }
 
     /// Completes the file, and returns the tail of the output and the number of bytes before it.
@@ -302,6 +309,7 @@ mod tests {
     fn deferred_output_gets_a_file_only_if_it_is_large_or_published() {
         let dir = std::env::temp_dir().join(format!("corelane-deferred-{}", std::process::id()));
         std::fs::create_dir_all(&dir).unwrap();
+        std::fs::write(dir.join("1.1"), "of an earlier cluster").unwrap();
         let space = OutputSpace::new(dir.clone(), Vec::new());
 
         for (run, size, is_published) in [(1, 10, false), (2, 10, true), (3, END, false)] {

@@ -211,7 +211,10 @@ impl OutputSpace {
         self.with_files(|files| {
             files.finished.remove(path);
             if let Some((run, attempt)) = attempt_of(path) {
-                files.own_files.insert((run, attempt));
+                // A recovered cluster uses the numbers of runs again.
+                if !files.own_files.insert((run, attempt)) {
+                    let _ = fs::remove_file(path);
+                }
                 files.segments.discard(run, attempt..=attempt);
             }
         });
@@ -219,7 +222,7 @@ impl OutputSpace {
     }
 
     /// Notes that an attempt has ended, so that its file may be deleted. With its `content`, the file
-    /// moves into a segment. Returns whether the file stays.
+    /// moves into a segment. Returns whether the file stays, which the caller must then have created.
     pub(super) fn finish(&self, path: &Path, length: u64, content: Option<&[u8]>) -> bool {
         let Some((run, attempt)) = attempt_of(path) else { return true };
 

@@ -147,6 +147,9 @@ fn all_of_many_large_requests_are_restored_once_also_equal_ones() {
     assert_eq!(pages.lines().count(), 2);
 
     let mut new = after_outage(&documents);
+    let named = pages.lines().flat_map(|page| restore(&mut new, &documents, page, false));
+    assert_eq!(named.map(|skipped| skipped.requested).sum::<usize>(), 180);
+
     for expected in [180, 0] {
         let added = pages.lines().map(|page| {
             let step = RunRestoreStep::Unfinished { page: page.into() };
