@@ -27,7 +27,7 @@ const LOG_TARGET: &str = "dataplane::proxy::rls";
 pub(crate) struct RlsCall {
     pub(super) request: RateLimitRequest,
     response: RateLimitResponse,
-    /// Set for a large call that has not been discarded.
+    /// Set for a large call.
     pub(super) memory: Option<Share>,
 }
 

@@ -85,16 +85,20 @@ impl Exchange {
     fn read_rls_request(&mut self, memory: &CallMemory) -> Result<Option<Request>, ProxyError> {
         let Some(Wait::RlsRequest { is_health_check }) = self.routing.wait else { return Ok(None) };
         let body = &mut self.request.early_body;
-        self.request.body_bytes = self.request.body_bytes.max(body.data.len() as u64);
+        self.request.body_bytes = body.data.len() as u64;
 
         if is_health_check && body.data.len() > SMALL_CALL_BYTES {
             return Err(ProxyError::BodyTooLarge);
         }
-        if body.data.len() > SMALL_CALL_BYTES || self.routing.rls_call.is_some() {
-            self.routing
-                .rls_call
-                .get_or_insert_with(RlsCall::new)
-                .keep_or_discard(&mut body.data, memory);
+        if body.data.len() > SMALL_CALL_BYTES {
+            let call = self.routing.rls_call.get_or_insert_with(RlsCall::new);
+            call.account(body.data.len(), memory);
+
+            // Envoy's timeout may not outlast the rest of the body.
+            if call.is_rejected() {
+                self.request.is_complete = body.has_ended;
+                return Ok(self.routing.rls_call.take().map(Request::RateLimit));
+            }
         }
         if !body.has_ended {
             return Ok(Some(Request::Incomplete));
@@ -116,26 +120,20 @@ impl Exchange {
 }
 
 impl RlsCall {
-    /// Accounts for the start of a large `body`, or discards it and rejects the call.
+    /// Accounts for the `bytes` of a large body so far, or rejects the call.
     #[cold]
-    fn keep_or_discard(&mut self, body: &mut Vec<u8>, memory: &CallMemory) {
+    fn account(&mut self, bytes: usize, memory: &CallMemory) {
+        // The earlier share must end first.
         self.memory = None;
-        if !self.is_rejected() && body.len() <= MAX_REQUEST_BYTES {
-            self.memory = memory.share(body.len());
-        }
+        self.memory = memory.share(bytes).filter(|_| bytes <= MAX_REQUEST_BYTES);
 
         if self.memory.is_none() {
             self.reject();
-            *body = Vec::new();
         }
     }
 
     /// Decodes the complete `body`, and frees a large one.
     fn decode(&mut self, body: &mut Vec<u8>) -> Result<(), ProxyError> {
-        if self.is_rejected() {
-            return Ok(());
-        }
-
         // An empty descriptor or entry takes 24 times its size once it is decoded.
         let large_body = self.memory.is_some().then(|| std::mem::take(body));
         if let Some(body) = &large_body {
