@@ -337,7 +337,9 @@ fn execute(state: &mut State, operation: Operation, terms: Terms<'_>, can_grow: 
         }
         Operation::Charge(cost) if terms.carries_debt => state.charge_as_debt(cost, terms),
         Operation::Charge(cost) => outcome.ticket = state.charge(cost, terms),
-        Operation::Backdated { cost, age } => state.charge_backdated(cost, age, terms),
+        Operation::Backdated { cost, age } => {
+            outcome.ticket = state.charge_backdated(cost, age, terms)
+        }
         Operation::Release { cost, ticket } => state.release(cost, ticket),
         Operation::Reset => {
             *state = State::new(terms.rule.algorithm);

@@ -26,8 +26,20 @@ impl<T: Copy> Coordinator<T> {
                 self.store.queue_report(name, tokens);
             }
         }
+        if matches!(operation, Operation::Backdated { .. })
+            && let Some(rule) = self.policies.managed(name).filter(|it| it.scope == Scope::Eventual)
+        {
+            // A report would lose the age, and without ledgers a copy would not be summed.
+            if self.store.sums(rule) {
+                self.store.queue_copy(name, Recipients::ALL);
+            } else {
+                self.broadcast(name, operation);
+            }
+        }
         if self.view.is_guest()
-            && let Operation::Take { cost, .. } | Operation::Charge(cost) = operation
+            && let Operation::Take { cost, .. }
+            | Operation::Charge(cost)
+            | Operation::Backdated { cost, .. } = operation
             && is_admitted
             && self.policies.managed(name).is_some_and(|rule| rule.is_durable())
         {
@@ -62,8 +74,11 @@ impl<T: Copy> Coordinator<T> {
                 cost.saturating_add(outcome.leased)
             }
             // An eventual charge is reported by the node that has submitted it.
-            Operation::Charge(cost) if rule.scope == Scope::Strict => cost,
-            Operation::Backdated { cost, .. } => cost,
+            Operation::Charge(cost) | Operation::Backdated { cost, .. }
+                if rule.scope == Scope::Strict =>
+            {
+                cost
+            }
             _ => 0,
         };
         // Reports carry only differences. If this node counts more than the reporting one, that
@@ -82,10 +97,6 @@ impl<T: Copy> Coordinator<T> {
                 self.store.queue_copy(name, Recipients::ALL);
             }
             _ if taken == 0 => {}
-            // A report would lose the age.
-            Scope::Eventual if matches!(operation, Operation::Backdated { .. }) => {
-                self.store.queue_copy(name, Recipients::ALL);
-            }
             Scope::Eventual => self.store.queue_report(name, taken),
             Scope::Strict if self.is_copied(rule) => self.store.queue_copy(name, Recipients::ALL),
             _ => {}

@@ -23,7 +23,7 @@ impl<T: Copy> Coordinator<T> {
     }
 
     /// Gives the local copy of a bucket the level that a node has reported in the `outcome` of
-    /// `operation`. The tokens that stay keep their age.
+    /// `operation`. Windows and log entries keep their ends.
     pub(super) fn copy_delegated_level(
         &mut self,
         name: &[u8],

@@ -96,7 +96,9 @@ impl<T: Copy> Coordinator<T> {
     /// Remembers a rerouted request for a concurrency slot or a summed quota, because the
     /// unresponsive member that got it first may still grant it.
     pub(super) fn abandon(&mut self, id: u64, name: &[u8], operation: Operation) {
-        if let Operation::Take { cost, .. } | Operation::Charge(cost) = operation
+        if let Operation::Take { cost, .. }
+        | Operation::Charge(cost)
+        | Operation::Backdated { cost, .. } = operation
             && (self.strict_concurrency(name).is_some() || self.is_summed(name, Scope::Strict))
         {
             if self.releases.abandoned.len() == MAX_ABANDONED {

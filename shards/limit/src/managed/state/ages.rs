@@ -67,11 +67,17 @@ impl State {
         }
     }
 
-    /// Counts `cost` tokens that were taken `age` ago, unless they have expired since.
-    pub(in crate::managed) fn charge_backdated(&mut self, cost: u32, age: Nanos, terms: Terms<'_>) {
+    /// Counts `cost` tokens that were taken `age` ago, unless they have expired since. Returns a ticket,
+    /// as [`Self::charge`] does.
+    pub(in crate::managed) fn charge_backdated(
+        &mut self,
+        cost: u32,
+        age: Nanos,
+        terms: Terms<'_>,
+    ) -> u64 {
         let lifetime = terms.period().saturating_sub(age.0);
         if lifetime == 0 {
-            return;
+            return 0;
         }
         let expires = terms.time().saturating_add_unsigned(lifetime);
         let is_sliding = terms.rule.algorithm == Algorithm::SlidingWindow;
@@ -83,6 +89,7 @@ impl State {
             {
                 *ends = expires;
                 *current = cost.into();
+                expires as u64
             }
             Self::Window { ends, previous, .. } if age.0 > terms.age_of(*ends) => {
                 // Only the overlapping part of the previous window counts, and these tokens are all in it.
@@ -91,13 +98,15 @@ impl State {
                     let weighted = u128::from(cost) * u128::from(terms.period()) / overlap;
                     *previous = previous.saturating_add(super::saturated(weighted));
                 }
+                0
             }
             Self::Log { entries, total } => {
                 let position = entries.partition_point(|entry| entry.0 <= expires);
                 entries.insert(position, (expires, cost));
                 *total += u64::from(cost);
+                expires as u64
             }
-            Self::Window { .. } | Self::Bucket { .. } => _ = self.charge(cost, terms),
+            Self::Window { .. } | Self::Bucket { .. } => self.charge(cost, terms),
         }
     }
 }

@@ -8,7 +8,7 @@ use crate::managed::protocol::Operation;
 use crate::managed::state::{AgedTokens, State};
 
 impl Store {
-    /// Frees the oldest tokens of a bucket, so that `used` stay in use.
+    /// Frees tokens of a bucket, so that `used` stay in use. A log loses its oldest entries.
     pub(in crate::managed) fn lower(&mut self, rule: &LimitRule, name: &[u8], used: u32, now: Now) {
         self.change(rule, name, Operation::READ, now, |state, terms, can_grow| {
             state.adjust(used.into(), &State::new(rule.algorithm), terms);
