@@ -53,8 +53,7 @@ impl LimitLink {
         Ok(response)
     }
 
-    /// Like [`Self::decide`], but never repeats the call, which a silent node may have applied. The
-    /// connection must be open.
+    /// Like [`Self::decide`], but never repeats the call, which a silent node may have applied.
     ///
     /// # Errors
     /// See [`LightError`].
@@ -101,6 +100,9 @@ impl LimitLink {
         };
 
         let response = self.runtime.block_on(async { timeout(TIMEOUT, attempts).await });
-        response.unwrap_or_else(|_| Err(LightError::Unavailable(format!("{address}: no response"))))
+        response.unwrap_or_else(|_| {
+            self.client.leave(&address);
+            Err(LightError::Unavailable(format!("{address}: no response")))
+        })
     }
 }

@@ -60,9 +60,15 @@ pub(super) fn start(
 }
 
 fn forward(delegate: &Delegate, link: LimitLink, reporter: &Reporter) {
-    let mut state = Link::Up(Box::new(link));
+    let mut state = match reporter.has_backlog() {
+        true => Link::Down(restore(Box::new(link), reporter.clone(), None)),
+        false => Link::Up(Box::new(link)),
+    };
 
-    while let Some(mut batch) = delegate.next_batch(MAX_BATCH, IDLE_INTERVAL) {
+    loop {
+        let has_work = matches!(state, Link::Up(_)) && reporter.has_backlog();
+        let timeout = if has_work { Duration::ZERO } else { IDLE_INTERVAL };
+        let Some(mut batch) = delegate.next_batch(MAX_BATCH, timeout) else { return };
         batch.retain(|operation| !reporter.keep_report(operation));
 
         if let Link::Down(restored) = &state
@@ -73,8 +79,9 @@ fn forward(delegate: &Delegate, link: LimitLink, reporter: &Reporter) {
         }
 
         if let Link::Up(mut link) = state {
-            let outcome = reporter.report(&mut link).and_then(|()| decide(&mut link, &mut batch));
-            state = match outcome {
+            // Requests wait for this thread, so it reports only one batch at a time.
+            let reported = reporter.report_batch(&mut link, b"");
+            state = match reported.and_then(|_| decide(&mut link, &mut batch)) {
                 Ok(()) => Link::Up(link),
                 Err(error) => {
                     tracing::warn!(
@@ -120,7 +127,7 @@ fn restore(
             let probed = link.find_node().map_err(LinkError::from).and_then(|()| {
                 failed.as_deref().map_or(Ok(()), |it| reporter.probe(&mut link, it).map(drop))
             });
-            if probed.and_then(|()| reporter.report(&mut link)).is_ok() {
+            if probed.and_then(|()| reporter.report_all(&mut link)).is_ok() {
                 return drop(sender.send(link));
             }
         }

@@ -36,7 +36,7 @@ impl Reporter {
         Self { unreported, service: proxy.limits.clone(), shard: proxy.waker.clone() }
     }
 
-    /// Keeps the tokens of a report for [`Self::report`]. Returns `false` for other operations.
+    /// Keeps the tokens of a report for a later report. Returns `false` for other operations.
     pub(super) fn keep_report(&self, operation: &Delegated) -> bool {
         let Some(tokens) = operation.reported_tokens() else { return false };
 
@@ -44,22 +44,37 @@ impl Reporter {
         true
     }
 
-    /// Reports each bucket once. Usage that is granted meanwhile may be left for the next call.
-    pub(super) fn report(&self, link: &mut LimitLink) -> Result<(), LinkError> {
-        let mut last = Box::default();
+    pub(super) fn has_backlog(&self) -> bool {
+        self.unreported.next_after(b"").is_some()
+    }
 
-        while let Some(first) = self.unreported.next_after(&last) {
-            // A charge must not be repeated, so a read first shows that the node can take it.
-            let limit = self.probe(link, &first)?;
+    /// Reports each bucket once. Usage that is granted meanwhile may be left for later.
+    pub(super) fn report_all(&self, link: &mut LimitLink) -> Result<(), LinkError> {
+        let mut cursor = Box::default();
 
-            // The node rejects a whole batch if one of its limits has been deleted.
-            let batch = self.unreported.take_from(&first, MAX_BATCH);
-            if limit == Limit::Exists {
-                self.charge(link, &batch)?;
-            }
-            last = batch.into_iter().next_back().map_or(first, |(bucket, _)| bucket);
+        while let Some(last) = self.report_batch(link, &cursor)? {
+            cursor = last;
         }
         Ok(())
+    }
+
+    /// Reports one batch of the buckets whose names come after `cursor`, and returns the last name.
+    pub(super) fn report_batch(
+        &self,
+        link: &mut LimitLink,
+        cursor: &[u8],
+    ) -> Result<Option<Box<[u8]>>, LinkError> {
+        let Some(first) = self.unreported.next_after(cursor) else { return Ok(None) };
+
+        // A charge must not be repeated, so a read first shows that the node can take it.
+        let limit = self.probe(link, &first)?;
+
+        // The node rejects a whole batch if one of its limits has been deleted.
+        let batch = self.unreported.take_from(&first, MAX_BATCH);
+        if limit == Limit::Exists {
+            self.charge(link, &batch)?;
+        }
+        Ok(Some(batch.into_iter().next_back().map_or(first, |(bucket, _)| bucket)))
     }
 
     /// Reads a bucket at the node. A node that has just started may not know a limit yet, so it counts
@@ -84,19 +99,25 @@ impl Reporter {
         let usage: Option<Vec<_>> = self.read_shard(batch).and_then(|it| it.into_iter().collect());
         let Some(usage) = usage else {
             // The sidecar has no view yet, or is about to end.
-            batch.iter().for_each(|(bucket, tokens)| self.unreported.add(bucket, *tokens));
+            self.put_back(batch);
             return Err(LinkError::NoBucket);
         };
 
         let mut calls = Vec::new();
-        for ((bucket, _), charges) in batch.iter().zip(usage) {
-            calls.extend(charges.into_iter().map(|charge| call_of(bucket, charge)));
-        }
+        for (index, charges) in usage.into_iter().enumerate() {
+            calls.extend(charges.into_iter().map(|charge| call_of(&batch[index].0, charge)));
 
-        for part in calls.chunks(MAX_BATCH) {
-            link.decide_once(part)?;
+            let unsent = &batch[index + 1..];
+            if calls.len() >= MAX_BATCH || unsent.is_empty() {
+                link.decide_once(&calls).inspect_err(|_| self.put_back(unsent))?;
+                calls.clear();
+            }
         }
         Ok(())
+    }
+
+    fn put_back(&self, buckets: &[(Box<[u8]>, u32)]) {
+        buckets.iter().for_each(|(bucket, tokens)| self.unreported.add(bucket, *tokens));
     }
 
     /// The result of [`Command::Unexpired`]; `None` if the shard does not respond.

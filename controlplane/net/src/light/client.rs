@@ -149,6 +149,12 @@ impl LightClient {
         open.or(self.preferred.as_ref()).cloned().unwrap_or_else(|| self.state().current.clone())
     }
 
+    /// Makes the next call go to another node than `address`, after a call to it was cancelled.
+    pub fn leave(&mut self, address: &str) {
+        self.preferred = None;
+        self.state().skip(address);
+    }
+
     /// Connects to the node at `address`, and returns to it whenever the connection has closed.
     pub(super) async fn prefer(&mut self, address: String) -> Result<(), LightError> {
         self.connection = Some(self.connect_to(address.clone()).await?);
