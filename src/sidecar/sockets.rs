@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
+use std::time::Duration;
 
 use controlplane::mesh::{ADMIN_PORT, INBOUND_PORT, OUTBOUND_PORT, SidecarSpec};
 use driver::address_swap::CALLER_PORT;
@@ -15,6 +16,7 @@ use crate::node::startup::sockets::address_of;
 use crate::node::upgrade::SharedSocket;
 
 pub(super) const DNS_PORT: u16 = 15_053;
+const REBIND_PAUSE: Duration = Duration::from_millis(500);
 
 /// The listening sockets of the proxy.
 pub(super) struct ProxySockets {
@@ -119,18 +121,30 @@ fn listen_for_callers(
     binder: &mut Binder<'_>,
     spec: &SidecarSpec,
 ) -> Result<Vec<TcpListener>, String> {
-    let bind = |address: SocketAddr| match address {
-        _ if spec.exposes_loopback => reserve(address)
-            .map_err(|error| format!("--transparent: cannot bind {address}: {error}")),
-        SocketAddr::V4(_) => listen("--transparent", address),
-        SocketAddr::V6(_) => listen_once(address),
+    let bind = |address: SocketAddr| match spec.exposes_loopback {
+        true => reserve(address).map_err(|error| format!("cannot bind {address}: {error}")),
+        false => listen_once(address),
     };
 
-    let v4 = binder.open("callers", || bind((Ipv4Addr::UNSPECIFIED, CALLER_PORT).into()))?;
+    let mut addresses = vec![("callers", IpAddr::from(Ipv4Addr::UNSPECIFIED))];
     // The machine may have no IPv6.
-    let v6 = binder.open("callers v6", || bind((Ipv6Addr::UNSPECIFIED, CALLER_PORT).into()));
+    if UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok() {
+        addresses.push(("callers v6", Ipv6Addr::UNSPECIFIED.into()));
+    }
 
-    Ok([v4].into_iter().chain(v6).filter(|_| !spec.exposes_loopback).collect())
+    let mut listeners = Vec::new();
+    for (label, ip) in addresses {
+        // The kernel frees an io_uring's listener shortly after its process has exited.
+        let retry = |_| {
+            std::thread::sleep(REBIND_PAUSE);
+            bind((ip, CALLER_PORT).into())
+        };
+        let socket = binder.open(label, || bind((ip, CALLER_PORT).into()).or_else(retry));
+        listeners.push(socket.map_err(|reason| format!("--transparent: {reason}"))?);
+    }
+
+    listeners.retain(|_| !spec.exposes_loopback);
+    Ok(listeners)
 }
 
 impl Sockets {
@@ -173,6 +187,13 @@ impl Sockets {
             described.push(format!("dns listening on {}", loopback(DNS_PORT)));
         }
 
+        // Before the inbound port, to which the table would send callers meanwhile.
+        let callers = if spec.is_transparent && !spec.ports.is_empty() {
+            listen_for_callers(&mut binder, spec)?
+        } else {
+            Vec::new()
+        };
+
         let has_inbound = !spec.ports.is_empty() || spec.token_file.is_some();
         let inbound = has_inbound.then(|| binder.open("inbound", || listen_inbound(options, spec)));
         let inbound = inbound.transpose()?;
@@ -199,10 +220,10 @@ impl Sockets {
                 address => address.unwrap_or(bound),
             });
 
-        if spec.exposes_loopback && bound.is_some_and(|it| it.port() != INBOUND_PORT) {
+        if spec.is_transparent && bound.is_some_and(|it| it.port() != INBOUND_PORT) {
             tracing::warn!(
                 "`corelane intercept --port` redirects to port {INBOUND_PORT}, but --inbound has \
-                 another port, so intercepted callers do not reach this sidecar"
+                 another port, so intercepted callers may not reach this sidecar"
             );
         }
 
@@ -214,12 +235,6 @@ impl Sockets {
             binder.open("inbound v6", || listen_once(address)).ok()
         } else {
             None
-        };
-
-        let callers = if spec.is_transparent && !spec.ports.is_empty() {
-            listen_for_callers(&mut binder, spec)?
-        } else {
-            Vec::new()
         };
 
         let proxy = ProxySockets { inbound, inbound_v6, callers, upstreams, intercepted };

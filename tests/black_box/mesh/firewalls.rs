@@ -122,10 +122,10 @@ impl Site {
     }
 
     #[track_caller]
-    fn await_calls(&self, machine: usize, expected: &[Call]) {
+    fn await_calls(&self, expected: &[Call]) {
         let mut calls = Vec::new();
         support::comes_about(LIMIT, || {
-            calls = self.calls_from(machine);
+            calls = self.calls_from(FRIEND);
             calls == expected
         });
         assert_eq!(calls, expected);
@@ -155,13 +155,16 @@ fn callers_fare_as_without_interception(firewall: &str, driver: &str) {
     start.args([firewall, &address(FRIEND), &address_v6(FRIEND)]);
     site.machines.on(API, || tools::must(&mut start, 4 * LIMIT));
 
-    let direct = [(FRIEND, direct_calls()), (STRANGER, vec![Call::Blocked; 8])];
-    direct.iter().for_each(|(machine, calls)| site.await_calls(*machine, calls));
+    let expect_direct_calls = || {
+        site.await_calls(&direct_calls());
+        assert_eq!(site.calls_from(STRANGER), vec![Call::Blocked; 8]);
+    };
+    expect_direct_calls();
 
     let _sidecar = site.start_sidecar(driver);
     let output = site.intercept(Command::new(binary()));
     assert!(!String::from_utf8_lossy(&output.stderr).contains("0.5.0"), "{output:?}");
-    direct.iter().for_each(|(machine, calls)| site.await_calls(*machine, calls));
+    expect_direct_calls();
 
     // The served calls have passed the sidecar, since its policy now ends them.
     apply(
@@ -170,7 +173,7 @@ fn callers_fare_as_without_interception(firewall: &str, driver: &str) {
          spec: {targetRefs: [{kind: Service, name: api}], rules: [{workloads: [web]}]}\n",
     );
     let deny = |call| if call == Call::Refused { call } else { Call::Denied };
-    site.await_calls(FRIEND, &direct_calls().into_iter().map(deny).collect::<Vec<_>>());
+    site.await_calls(&direct_calls().into_iter().map(deny).collect::<Vec<_>>());
 }
 
 #[test]
@@ -207,6 +210,6 @@ fn a_kernel_without_dup_gets_the_plain_redirect_and_a_problem() {
     eventually("the table is a problem", LIMIT, is_reported);
 
     site.intercept(Command::new(binary()));
-    site.await_calls(FRIEND, &direct_calls());
+    site.await_calls(&direct_calls());
     eventually("the problem has ended", 2 * LIMIT, || !is_reported());
 }

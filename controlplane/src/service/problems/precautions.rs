@@ -90,7 +90,7 @@ fn outdated_interception(nodes: &[&NodeStatus]) -> impl Iterator<Item = Problem>
     machines.into_iter().map(|(service, address)| {
         let cause = format!(
             "the sidecar at {address} runs behind the interception table of release 0.5.0, or \
-             behind none, so callers without an identity can bypass the firewall or its policies"
+             behind none, so lookups may fail, and plain callers of --port may bypass the firewall"
         );
         kinds::INTERCEPTION_OUTDATED.problem(format!("Service {service}"), cause)
     })
