@@ -19,6 +19,9 @@ mount_disk() {
     fi
     await test -b /dev/nvme0n1
     mount -t "$FILE_SYSTEM" /dev/nvme0n1 /disk
+    # The root is a tmpfs, where the program's code would count as its memory.
+    mv /bin/corelane /disk/corelane
+    ln -s /disk/corelane /bin/corelane
     mkdir /disk/site
     echo hello > /disk/site/index.html
     head -c 3000001 /dev/urandom > /tmp/large
