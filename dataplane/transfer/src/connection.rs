@@ -93,6 +93,8 @@ struct State {
     transport: Box<dyn Transport>,
     parser: Parser,
     last_used: Instant,
+    /// The payloads of the Pub/Sub messages that [`Self::ping`] has read.
+    messages: Vec<Value>,
     /// The connection's first error. Later replies would not match their requests, so every later
     /// request fails too.
     failure: Option<Arc<ConnectionError>>,
@@ -110,6 +112,19 @@ impl State {
         let replies = self.send_and_receive(requests, count);
         self.last_used = Instant::now();
         replies.map_err(|error| self.failure.insert(Arc::new(error)).clone())
+    }
+
+    /// Sends PING, and keeps the messages that a subscriber gets before the reply.
+    fn ping(&mut self) -> Result<(), Arc<ConnectionError>> {
+        let mut replies = self.exchange(b"*1\r\n$4\r\nPING\r\n", 1)?;
+
+        while let Some(Value::Array(reply)) = replies.pop()
+            && let [_kind, _channel, payload] = &reply[..]
+        {
+            self.messages.push(payload.clone());
+            replies = self.exchange(&[], 1)?;
+        }
+        Ok(())
     }
 
     fn send_and_receive(
@@ -131,8 +146,13 @@ pub(super) struct Connection(Arc<Mutex<State>>);
 
 impl Connection {
     pub(super) fn new(transport: Box<dyn Transport>) -> io::Result<Self> {
-        let state =
-            State { transport, parser: Parser::new(), last_used: Instant::now(), failure: None };
+        let state = State {
+            transport,
+            parser: Parser::new(),
+            last_used: Instant::now(),
+            messages: Vec::new(),
+            failure: None,
+        };
         let state = Arc::new(Mutex::new(state));
         let weak = Arc::downgrade(&state);
         std::thread::Builder::new().name("keepalive".into()).spawn(move || keep_alive(&weak))?;
@@ -147,6 +167,14 @@ impl Connection {
     ) -> Result<Vec<Value>, Arc<ConnectionError>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).exchange(requests, count)
     }
+
+    /// The payloads of all messages that this subscriber has been sent so far.
+    pub(super) fn messages(&self) -> Result<Vec<Value>, Arc<ConnectionError>> {
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        state.ping()?;
+
+        Ok(state.messages.clone())
+    }
 }
 
 fn keep_alive(state: &Weak<Mutex<State>>) {
@@ -155,7 +183,7 @@ fn keep_alive(state: &Weak<Mutex<State>>) {
         let Some(state) = state.upgrade() else { return };
         if let Ok(mut state) = state.try_lock()
             && state.last_used.elapsed() >= KEEPALIVE_INTERVAL
-            && state.exchange(b"*1\r\n$4\r\nPING\r\n", 1).is_err()
+            && state.ping().is_err()
         {
             return; // the next request reports the failure
         }

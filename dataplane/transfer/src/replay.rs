@@ -103,7 +103,7 @@ impl<'a> Replay<'a> {
     fn check_flush(&mut self, command: &Words) -> Result<(), String> {
         self.flush()?;
 
-        self.guard.check(command, self.destination).map_err(|refusal| {
+        self.guard.check(command).map_err(|refusal| {
             format!(
                 "the source has run {}, which is not replayed, because {refusal}. The target keeps its \
                  keys, and lacks all later writes",

@@ -131,6 +131,14 @@ impl Server {
         self.check(reply)
     }
 
+    /// The payloads of all messages that this subscriber has been sent so far.
+    pub(super) fn messages(&self) -> Result<Vec<Vec<u8>>, String> {
+        let messages =
+            self.connection.messages().map_err(|error| format!("{}: {error}", self.name))?;
+
+        Ok(messages.into_iter().filter_map(string).collect())
+    }
+
     /// Sends a command that may already have locked this client out. The error NOPERM and a closed
     /// connection therefore count as success.
     pub(super) fn query_unless_locked_out(&mut self, command: &redis::Cmd) -> Result<(), String> {

@@ -74,7 +74,7 @@ impl Target {
         on_existing: OnExisting,
     ) -> Result<Self, String> {
         destination.select(db.unwrap_or(0))?;
-        destination.servers().into_iter().try_for_each(announce)?;
+        announce(&mut destination)?;
         let evicted_before =
             destination.servers().into_iter().map(evicted_keys).collect::<Result<_, _>>()?;
         let limits = destination.servers().into_iter().map(Server::max_argument_bytes);

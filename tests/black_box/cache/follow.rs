@@ -198,6 +198,7 @@ fn a_flush_is_replayed_only_onto_the_keys_of_its_own_import() {
     };
 
     let follower = Follower::start(sources[0].addr, node.resp);
+    run_all(&mut node.client(), &["CLIENT GETNAME", "CONFIG RESETSTAT"]);
     run_all(&mut client, &["SET flushed 1", "FLUSHALL", "SET kept 1"]);
     eventually("the writes arrive", SOON, || node.client().call("EXISTS kept") == Value::Int(1));
     assert_eq!(node.client().call("DBSIZE"), Value::Int(1));
