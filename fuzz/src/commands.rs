@@ -48,6 +48,9 @@ impl NodeApi for Alone {
     fn monotonic(&self) -> Nanos {
         Nanos(0)
     }
+    fn wall_clock_us(&self) -> u64 {
+        0
+    }
 }
 
 fn node(port: u16) -> ClusterNode {

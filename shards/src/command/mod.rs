@@ -185,10 +185,8 @@ pub trait NodeApi {
     fn resident_bytes(&self) -> u64;
     /// Reads the monotonic clock, for timing commands.
     fn monotonic(&self) -> Nanos;
-    /// Reads the wall clock, in microseconds since 1970; 0 if it is unavailable.
-    fn wall_clock_us(&self) -> u64 {
-        0
-    }
+    /// Reads the wall clock, in microseconds since 1970.
+    fn wall_clock_us(&self) -> u64;
     /// The statistics of all shards of the node; empty if unavailable.
     fn shard_stats(&self) -> &[Arc<ShardStats>] {
         &[]

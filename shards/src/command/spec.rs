@@ -67,6 +67,8 @@ impl Flags {
 
     /// The duration of every call is measured instead of sampled, since the command may take long.
     pub const TIMED: Self = Self(1 << 23);
+    /// The command may set a TTL that counts from its own time.
+    pub const SETS_TTL: Self = Self(1 << 24);
 
     /// The union of both flag sets.
     pub const fn and(self, other: Self) -> Self {

@@ -82,6 +82,9 @@ impl NodeApi for Alone {
     fn monotonic(&self) -> Nanos {
         Nanos(0)
     }
+    fn wall_clock_us(&self) -> u64 {
+        0
+    }
 }
 
 pub(super) struct Client {

@@ -161,4 +161,8 @@ impl NodeApi for NoNode {
     fn monotonic(&self) -> Nanos {
         Nanos(0)
     }
+
+    fn wall_clock_us(&self) -> u64 {
+        EPOCH.wall_us
+    }
 }

@@ -13,7 +13,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .key_access(&["RO access"])
         .doc("2.6.0", "O(N) in the size of the value", "Returns a value in the format of RDB files."),
     command("restore", -4, "<key> <ttl> <serialized-value> [ REPLACE ] [ ABSTTL ] [ IDLETIME <seconds> ] [ FREQ <frequency> ]", dump::restore)
-        .is(Group::Generic, &[Flags::WRITE, Flags::DENYOOM, Flags::KEYSPACE, Flags::DANGEROUS], KeySpec::ONE)
+        .is(Group::Generic, &[Flags::WRITE, Flags::DENYOOM, Flags::KEYSPACE, Flags::DANGEROUS, Flags::SETS_TTL], KeySpec::ONE)
         .key_access(&["OW update"])
         .doc("2.6.0", "O(N) in the size of the value", "Creates a key from the result of DUMP."),
 ];

@@ -30,7 +30,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .tips(&["request_policy:multi_shard", "response_policy:agg_sum"])
         .doc("1.0.0", "O(N) in the number of keys", "Counts the keys that exist."),
     command("expire", -3, "<key> <seconds> [ NX | XX | GT | LT ]", expiry::expire)
-        .is(Group::Generic, &[Flags::WRITE, Flags::FAST, Flags::KEYSPACE], KeySpec::ONE)
+        .is(Group::Generic, &[Flags::WRITE, Flags::FAST, Flags::KEYSPACE, Flags::SETS_TTL], KeySpec::ONE)
         .key_access(&["RW update"])
         .doc("1.0.0", "O(1)", "Lets a key expire after a number of seconds, optionally under a \
             condition."),
@@ -40,7 +40,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("1.2.0", "O(1)", "Lets a key expire at a time in seconds since 1970, optionally \
             under a condition."),
     command("pexpire", -3, "<key> <milliseconds> [ NX | XX | GT | LT ]", expiry::pexpire)
-        .is(Group::Generic, &[Flags::WRITE, Flags::FAST, Flags::KEYSPACE], KeySpec::ONE)
+        .is(Group::Generic, &[Flags::WRITE, Flags::FAST, Flags::KEYSPACE, Flags::SETS_TTL], KeySpec::ONE)
         .key_access(&["RW update"])
         .doc("2.6.0", "O(1)", "Lets a key expire after a number of milliseconds, optionally \
             under a condition."),

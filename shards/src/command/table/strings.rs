@@ -58,7 +58,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .key_access(&["RW access delete"])
         .doc("6.2.0", "O(1)", "Returns the value of a key and deletes the key."),
     command("getex", -2, "<key> [ EX <seconds> | PX <milliseconds> | EXAT <unix-time-seconds> | PXAT <unix-time-milliseconds> | PERSIST ]", strings::getex)
-        .is(Group::String, &[Flags::WRITE, Flags::FAST], KeySpec::ONE)
+        .is(Group::String, &[Flags::WRITE, Flags::FAST, Flags::SETS_TTL], KeySpec::ONE)
         .key_access(&["RW access update"])
         .doc("6.2.0", "O(1)", "Returns the value of a key and sets or removes its expiry time."),
     command("getrange", 4, "<key> <start> <end>", strings::getrange)
@@ -104,7 +104,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .tips(&["request_policy:multi_shard", "response_policy:all_succeeded"])
         .doc("1.0.1", "O(N) in the number of keys", "Sets several keys at once."),
     command("msetex", -4, "<numkeys> ( <key> <value> ) ... [ NX | XX ] [ EX <seconds> | PX <milliseconds> | EXAT <unix-time-seconds> | PXAT <unix-time-milliseconds> | KEEPTTL ]", strings::msetex)
-        .is(Group::String, &[Flags::WRITE, Flags::DENYOOM, Flags::MOVABLEKEYS], KeySpec::COUNTED_PAIRS)
+        .is(Group::String, &[Flags::WRITE, Flags::DENYOOM, Flags::MOVABLEKEYS, Flags::SETS_TTL], KeySpec::COUNTED_PAIRS)
         .request_policy(RequestPolicy::Gather)
         .key_access(&["OW update"])
         .tips(&["request_policy:multi_shard", "response_policy:all_succeeded"])
@@ -117,16 +117,16 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("1.0.1", "O(N) in the number of keys", "Sets several keys at once if none of them \
             exists."),
     command("psetex", 4, "<key> <milliseconds> <value>", strings::psetex)
-        .is(Group::String, &[Flags::WRITE, Flags::DENYOOM], KeySpec::ONE)
+        .is(Group::String, &[Flags::WRITE, Flags::DENYOOM, Flags::SETS_TTL], KeySpec::ONE)
         .key_access(&["OW update"])
         .doc("2.6.0", "O(1)", "Sets the value of a key and its lifetime in milliseconds."),
     command("set", -3, "<key> <value> [ NX | XX | IFEQ <comparison-value> | IFNE <comparison-value> | IFDEQ <digest> | IFDNE <digest> ] [ GET ] [ EX <seconds> | PX <milliseconds> | EXAT <unix-time-seconds> | PXAT <unix-time-milliseconds> | KEEPTTL ]", strings::set)
-        .is(Group::String, &[Flags::WRITE, Flags::DENYOOM], KeySpec::ONE)
+        .is(Group::String, &[Flags::WRITE, Flags::DENYOOM, Flags::SETS_TTL], KeySpec::ONE)
         .key_access(&["RW access update variable_flags"])
         .doc("1.0.0", "O(1)", "Sets the value of a key, optionally under a condition. The old \
             value can have any type."),
     command("setex", 4, "<key> <seconds> <value>", strings::setex)
-        .is(Group::String, &[Flags::WRITE, Flags::DENYOOM], KeySpec::ONE)
+        .is(Group::String, &[Flags::WRITE, Flags::DENYOOM, Flags::SETS_TTL], KeySpec::ONE)
         .key_access(&["OW update"])
         .doc("2.0.0", "O(1)", "Sets the value of a key and its lifetime in seconds."),
     command("setnx", 3, "<key> <value>", strings::setnx)

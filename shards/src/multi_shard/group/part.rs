@@ -382,7 +382,7 @@ impl Part {
             }
 
             if may_be_late && !head.is_piece() {
-                waited = WaitTime::between(now.wall_us, node.wall_clock_us().max(self.started_us));
+                waited = WaitTime::between(now.wall_us, node.wall_clock_us());
                 may_be_late = false;
             }
             may_be_late |= spec.flags.has(Flags::TIMED);

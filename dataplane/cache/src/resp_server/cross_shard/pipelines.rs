@@ -165,9 +165,12 @@ pub(in crate::resp_server) fn look_ahead(
     let mut first = None;
     let mut is_mixed = false;
     let mut count = 0;
-    let mut may_join = until_after_bulk_work();
+    let mut barrier = TtlBarrier::default();
     for request in conn.queued.iter().take(BATCH_MAX).map_while(queued) {
-        let Some(spec) = request.spec.filter(|spec| may_join(Some(spec))) else { break };
+        let Some(spec) = request.spec.filter(|spec| barrier.admits(spec, request.args.len()))
+        else {
+            break;
+        };
         let Some(to) = destination(shard, node, &conn.session, spec, &request) else { break };
         if let (0, Destination::Home(home)) = (count, to)
             && (home == shard.id || !(spec.may_write() || may_lead_with_read(shard, node, spec)))
@@ -256,26 +259,27 @@ fn may_change(spec: &'static CommandSpec) -> bool {
     !spec.flags.has(Flags::READONLY)
 }
 
-/// Whether a command sorts or combines whole collections, so that it may take seconds.
-#[inline]
-fn is_bulk_work(spec: &CommandSpec) -> bool {
-    let combines = || {
-        matches!(spec.group, Group::Set | Group::SortedSet | Group::Bitmap)
-            && !spec.keys.is_single()
-    };
-
-    spec.flags.has(Flags::TIMED) && (matches!(spec.name, "sort" | "sort_ro") || combines())
+/// Ends a group before a command that may set a TTL, if a command that may take long precedes it. Both
+/// would run at once on their shards, and the TTL could end before its reply is sent.
+///
+/// Quick commands do not end a group, although their shard may be busy: that would cost a pipeline of
+/// SETEX a round trip for each request.
+#[derive(Default)]
+struct TtlBarrier {
+    has_slow_command: bool,
 }
 
-/// Returns a test that accepts a pipeline's commands until one follows bulk work. In the same group, that
-/// command would run at once on its own shard, and its TTL could end before its reply is sent.
-fn until_after_bulk_work() -> impl FnMut(Option<&CommandSpec>) -> bool {
-    let mut has_bulk_work = false;
+impl TtlBarrier {
+    /// Whether the next request, which has `words` including its name, may join the group.
+    #[inline]
+    fn admits(&mut self, spec: &CommandSpec, words: usize) -> bool {
+        // Only brief scripts join a group.
+        if spec.flags.has(Flags::SETS_TTL) || spec.request_policy == RequestPolicy::Script {
+            return !self.has_slow_command || spec.name == "set" && words == 3;
+        }
 
-    move |spec| {
-        let is_bulk = spec.is_some_and(is_bulk_work);
-        has_bulk_work |= is_bulk;
-        is_bulk || !has_bulk_work
+        self.has_slow_command |= spec.flags.has(Flags::TIMED);
+        true
     }
 }
 
@@ -335,9 +339,11 @@ impl RespServer {
             return 0;
         }
 
-        let mut may_join = until_after_bulk_work();
+        let mut barrier = TtlBarrier::default();
         let is_together = |entry: &&BatchEntry| {
-            entry.origin == first.origin && entry.fault == 0 && may_join(entry.spec)
+            entry.origin == first.origin
+                && entry.fault == 0
+                && entry.spec.is_some_and(|spec| barrier.admits(spec, entry.spans as usize))
         };
         let wanted = entries.iter().take_while(is_together).count();
         let together = &entries[..conn.admit_to_group(wanted, self.client_budget.limit())];
@@ -358,5 +364,32 @@ impl RespServer {
             conn.gate = Gate::MultiShard;
         }
         taken
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shards::command::lookup;
+
+    use super::*;
+
+    #[test]
+    fn no_ttl_is_set_beside_an_earlier_slow_command() {
+        for (pipeline, together) in [
+            ("LCS a b; SET lock v NX PX 1000", 1),
+            ("LRANGE a 0 -1; GET b; PEXPIRE lock 1000", 2),
+            ("DUMP a; EVAL script 1 lock", 1),
+            ("SINTER a b; SET c v; DEL d; GET e", 4),
+            ("GET a; SETEX b 1 v; SET c v EX 1; SORT d", 4),
+            ("RESTORE a 1 v; RESTORE b 1 v; EVAL script 1 c; EVAL script 1 d", 4),
+        ] {
+            let mut barrier = TtlBarrier::default();
+            let admits = |request: &&str| {
+                let words: Vec<_> = request.split(' ').collect();
+                barrier.admits(lookup(words[0].as_bytes()).unwrap(), words.len())
+            };
+
+            assert_eq!(pipeline.split("; ").take_while(admits).count(), together, "{pipeline}");
+        }
     }
 }
