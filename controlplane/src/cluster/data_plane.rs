@@ -38,6 +38,9 @@ pub trait DataPlane: LinkHandler + super::StandbyPlane {
     /// Asks the primary of this node's replica set to hand over to `successor`, or to any replica.
     fn request_failover(&self, successor: Option<NodeId>);
 
+    /// Makes this node hand over if it is a primary, because of a fault. No script can cancel that.
+    fn resign(&self);
+
     /// The bytes of its stored keys that this node has read; `None` unless it is loading them.
     fn loaded_bytes(&self) -> Option<u64>;
 

@@ -76,6 +76,27 @@ fn set_to_change(
     }
 }
 
+/// What the former primary reports after a failover.
+#[derive(Clone, Copy)]
+struct FormerPrimary {
+    epoch: u64,
+    unanswered_clients: Option<u64>,
+}
+
+/// The result of a failover that has led to the set `new`; `None` until the `former` primary knows it.
+fn outcome(new: &ReplicaSet, former: Option<FormerPrimary>) -> Option<Result<(), FailoverError>> {
+    let primary = new.primary;
+    if !new.is_handover {
+        return Some(Err(FailoverError::Unplanned(primary)));
+    }
+
+    let former = former.filter(|former| former.epoch >= epoch_number(new.epoch))?;
+    Some(match former.unanswered_clients {
+        Some(clients) => Err(FailoverError::LostReplies { primary, clients }),
+        None => Ok(()),
+    })
+}
+
 impl Member {
     /// Makes `successor`, or any in-sync replica, the primary of its replica set.
     pub(super) async fn fail_over(&self, successor: Option<NodeId>) -> Result<(), FailoverError> {
@@ -125,21 +146,18 @@ impl Member {
         former: (NodeId, &str),
         new: &ReplicaSet,
     ) -> Result<(), FailoverError> {
-        let primary = new.primary;
-        if !new.is_handover {
-            return Err(FailoverError::Unplanned(primary));
-        }
-
         let deadline = Instant::now() + TIMEOUT;
+        let mut status = None;
+
         while Instant::now() < deadline {
-            let status = self.cache_status_of(former).await;
-            if let Some(status) = status.filter(|status| status.epoch >= epoch_number(new.epoch)) {
-                return match status.unanswered_clients {
-                    Some(clients) => Err(FailoverError::LostReplies { primary, clients }),
-                    None => Ok(()),
-                };
+            if let Some(outcome) = outcome(new, status) {
+                return outcome;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
+            status = self.cache_status_of(former).await.map(|it| FormerPrimary {
+                epoch: it.epoch,
+                unanswered_clients: it.unanswered_clients,
+            });
         }
 
         tracing::warn!("the former primary has not confirmed that its clients have their replies");
@@ -160,5 +178,25 @@ impl Member {
 
     pub(super) fn request_failover(&self, successor: Option<NodeId>) {
         self.own.data_plane.iter().for_each(|data_plane| data_plane.request_failover(successor));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lost_replies_and_an_unplanned_takeover_are_errors() {
+        let planned = ReplicaSet { epoch: 5, ..ReplicaSet::new(2, 1) };
+        let unplanned = ReplicaSet { is_handover: false, ..planned.clone() };
+        let former = |epoch, unanswered_clients| Some(FormerPrimary { epoch, unanswered_clients });
+
+        assert_eq!(outcome(&planned, former(5, None)), Some(Ok(())));
+        assert_eq!(outcome(&planned, former(4, None)), None, "it has not seen the change");
+        assert_eq!(outcome(&planned, None), None);
+
+        let lost = FailoverError::LostReplies { primary: 2, clients: 3 };
+        assert_eq!(outcome(&planned, former(5, Some(3))), Some(Err(lost)));
+        assert_eq!(outcome(&unplanned, None), Some(Err(FailoverError::Unplanned(2))));
     }
 }

@@ -132,7 +132,7 @@ impl Member {
     async fn hand_over_cache(&self) {
         let cache = self.cache_status();
         if cache.is_some_and(|cache| cache.role == CacheRole::Primary && cache.copies > 1) {
-            self.request_failover(None);
+            self.own.data_plane.iter().for_each(|data_plane| data_plane.resign());
             tokio::time::sleep(INTERVAL).await;
         }
     }

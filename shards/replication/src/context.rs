@@ -125,6 +125,8 @@ pub struct LocalState {
     pub has_waiting_reads: bool,
     /// The node that an operator has asked to take over as primary from this node, if any.
     pub successor: Option<Successor>,
+    /// Whether a fault of this node is the reason for `successor`, so that the request is never cancelled.
+    pub is_resigning: bool,
     /// Whether a client may still await replies from this node. A planned handover waits for
     /// them ([`super::Replicator::is_draining`]).
     pub has_clients: bool,

@@ -22,6 +22,8 @@ const MAX_DRAINED_COMMAND_TIME: Nanos = millis(1_000);
 pub(super) struct Failover {
     pub(super) to: Successor,
     pub(super) since: Nanos,
+    /// Whether a fault has requested it, so that it neither waits for scripts nor is cancelled.
+    pub(super) is_resignation: bool,
 }
 
 /// What a primary does for a [`Failover`] now.
@@ -63,7 +65,7 @@ mod tests {
 
     #[test]
     fn each_situation_has_its_step() {
-        let failover = Failover { to: Successor::Any, since: Nanos(0) };
+        let failover = Failover { to: Successor::Any, since: Nanos(0), is_resignation: false };
 
         for (situation, oldest_command, draining_since, now, step) in [
             ("no script", None, None, 0, Drain),

@@ -229,8 +229,10 @@ impl Primary {
             self.recover(cx, leases_expire, fetch_until);
         }
         let flees_disk = self.should_leave_disk(cx);
-        let is_forced =
-            matches!(self.phase, Phase::Active(_)) && (flees_disk || self.should_hand_over(cx));
+        self.accept_failover(cx);
+        let resigns = self.failover.is_some_and(|failover| failover.is_resignation);
+        let is_forced = matches!(self.phase, Phase::Active(_))
+            && (resigns || flees_disk || self.should_hand_over(cx));
         let is_due = self.follow_failover(cx, is_forced) || is_forced;
         let since = self.draining_since.unwrap_or(cx.now);
         self.draining_since = is_due.then_some(since);
@@ -270,14 +272,20 @@ impl Primary {
         cx.log.trim(cx.backlog_limit(), needed.unwrap_or(Offset::MAX));
     }
 
-    /// Accepts, continues or cancels a requested failover. Returns whether its handover is due. One
-    /// that `is_forced` by a stop or a fault as well is never cancelled.
-    fn follow_failover(&mut self, cx: &mut Context, is_forced: bool) -> bool {
+    /// Accepts a requested failover, and keeps it while a handover would succeed.
+    fn accept_failover(&mut self, cx: &Context) {
         let is_active = matches!(self.phase, Phase::Active(_));
         let since = self.failover.map_or(cx.now, |failover| failover.since);
-        let requested = self.requested_successor(cx).filter(|_| is_active);
-        self.failover = requested.map(|to| Failover { to, since });
+        let is_resignation =
+            cx.local.is_resigning || self.failover.is_some_and(|failover| failover.is_resignation);
 
+        let requested = self.requested_successor(cx).filter(|_| is_active);
+        self.failover = requested.map(|to| Failover { to, since, is_resignation });
+    }
+
+    /// Continues or cancels a requested failover. Returns whether its handover is due. One that
+    /// `is_forced` by a stop or a fault as well is never cancelled.
+    fn follow_failover(&mut self, cx: &mut Context, is_forced: bool) -> bool {
         let Some(failover) = self.failover else { return false };
         let step = failover.step(cx.local.oldest_command, self.draining_since, cx.now);
         if step == FailoverStep::Cancel && !is_forced {

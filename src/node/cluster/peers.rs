@@ -154,6 +154,10 @@ impl DataPlane for ClusterBridge {
         self.replication.request_failover(successor.map_or(Successor::Any, Successor::Node));
     }
 
+    fn resign(&self) {
+        self.replication.resign();
+    }
+
     fn loaded_bytes(&self) -> Option<u64> {
         let read_bytes = || self.stats.load_progress().map_or(0, |it| it.read_bytes);
         self.replication.is_loading().then(read_bytes)

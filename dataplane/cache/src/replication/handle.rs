@@ -285,6 +285,11 @@ impl Replication {
         self.shared.failover.set(successor);
     }
 
+    /// Like [`Self::request_failover`] on a primary that has a fault, so that nothing cancels it.
+    pub fn resign(&self) {
+        self.shared.resigns.store(true, Ordering::Relaxed);
+    }
+
     /// Stops the thread after the shards have ended. Waits a few seconds at most for a primary's
     /// handover.
     pub fn close(&self) {

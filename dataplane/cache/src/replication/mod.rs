@@ -18,6 +18,7 @@ mod gathering;
 mod handle;
 mod inline;
 mod links;
+mod liveness;
 mod memory_guard;
 mod placement;
 pub(crate) mod port;

@@ -224,6 +224,8 @@ pub(crate) struct Shared {
     pub(crate) confirmed_by_replicas: Arc<ConfirmedPositions>,
     pub(crate) changes: ChangeTable,
     pub(crate) failover: Arc<FailoverRequest>,
+    /// Set when a fault makes this primary resign, until the replication thread has noticed.
+    pub(super) resigns: AtomicBool,
     /// Whether a shard has accepted a write whose write-ahead log record type nodes of older
     /// releases cannot read.
     pub(crate) has_new_records: Arc<AtomicBool>,
@@ -320,6 +322,7 @@ impl ThreadPorts {
             confirmed_by_replicas: Arc::default(),
             changes: ChangeTable::default(),
             failover: Arc::default(),
+            resigns: AtomicBool::new(false),
             has_new_records: Arc::default(),
             has_partial_copy: AtomicBool::new(false),
             has_readonly_clients: AtomicBool::new(false),

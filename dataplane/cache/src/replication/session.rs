@@ -373,7 +373,8 @@ impl Session {
             is_congested,
             has_clients: !node.stores.has_drained_clients(),
             has_waiting_reads: node.stores.reads.has_waiting_reads(now),
-            successor: self.failover.poll(&node.stores.shared.failover, &self.replicator, now),
+            successor: self.failover.poll(&node.stores.shared, &self.replicator, now),
+            is_resigning: self.failover.is_resignation(),
             oldest_command: node.stores.oldest_command(now),
             ..LocalState::default()
         }

@@ -14,20 +14,18 @@ use shards::time::Nanos;
 use store::journal::{Position, Record, RecordError};
 
 use super::batch_index::{BatchIndex, SharedRecords};
+use super::liveness::Liveness;
 use super::port::{
     Command, Directive, Mode, PinnedCommand, Route, ShardFlags, ShardRings, Shared, SlotDirective,
     StreamBuffer,
 };
 use super::reads::ReadControl;
 use super::stream::{KEPT_BUFFER_BYTES, Merged, Output, Stream};
-use crate::shard::{CacheHandle, KeyShardPin, ShardClock, SharedRebalance};
+use crate::shard::{CacheHandle, KeyShardPin, SharedRebalance};
 
 /// Interval at which the replication thread resends its current directive (mode and routing) to the
 /// shards, as a liveness check.
 const DIRECTIVE_INTERVAL: Nanos = millis(200);
-/// How long a shard may leave the replication thread's messages unread before it counts as hung.
-/// Longer than the 5 s that a script in a transaction may take. Neither time includes pauses.
-const STALL_TIMEOUT: Nanos = Nanos(8 * Nanos::SECOND.0);
 /// Flow-control window for sending keys in a full resync, slot migration or backup: the number of
 /// unconsumed chunks that each shard may send.
 const CHUNK_CREDIT: u32 = 4;
@@ -38,17 +36,10 @@ const MAX_WAITING_PUBLISHES: usize = 4_096;
 struct ShardChannel {
     rings: ShardRings,
     waker: Waker,
-    clock: Arc<ShardClock>,
     /// Commands for which the ring had no room.
     overflow: VecDeque<Box<PinnedCommand>>,
     to_apply: BatchIndex,
-    /// The version of the last mode and routing update that the shard has read, and when the
-    /// replication thread noticed that, plus the shard's pauses since. Used to detect a hung shard.
-    last_seen: (u64, Nanos),
-    /// The total time of the shard's pauses at the last check.
-    paused: Nanos,
-    /// Since when the shard has not read an update, although one waits.
-    busy_since: Option<Nanos>,
+    liveness: Liveness,
 }
 
 impl ShardChannel {
@@ -106,12 +97,9 @@ impl Stores {
         let channel = |((rings, waker), shard): (_, &Arc<CacheHandle>)| ShardChannel {
             rings,
             waker,
-            clock: shard.clock.clone(),
             overflow: VecDeque::new(),
             to_apply: BatchIndex::default(),
-            last_seen: (0, now),
-            paused: Nanos(0),
-            busy_since: None,
+            liveness: Liveness::new(shard.clock.clone(), now),
         };
         let channels: Vec<ShardChannel> =
             rings.into_iter().zip(wakers).zip(shards).map(channel).collect();
@@ -274,21 +262,12 @@ impl Stores {
         let mut is_stalled = false;
 
         for (channel, flags) in self.channels.iter_mut().zip(&self.shared.shards) {
-            let paused = channel.clock.paused();
-            let new_pauses = paused.since(std::mem::replace(&mut channel.paused, paused));
-            channel.last_seen.1 = channel.last_seen.1.after(new_pauses).min(now);
-
             let seen = flags.seen.load(Ordering::Relaxed);
             let is_current = seen == self.directive.generation && channel.overflow.is_empty();
-            if seen != channel.last_seen.0 || is_current || flags.has_ended.load(Ordering::Relaxed)
-            {
-                channel.last_seen = (seen, now);
-                channel.busy_since = None;
-            } else {
-                channel.busy_since.get_or_insert(now);
-            }
+            let is_idle = is_current || flags.has_ended.load(Ordering::Relaxed);
 
-            is_stalled |= now.since(channel.last_seen.1) > STALL_TIMEOUT;
+            channel.liveness.observe(seen, is_idle, now);
+            is_stalled |= channel.liveness.is_stalled(now);
         }
         is_stalled
     }
@@ -296,7 +275,7 @@ impl Stores {
     /// The age of the oldest running script, or of a command that keeps a shard from reading updates.
     pub(super) fn oldest_command(&self, now: Nanos) -> Option<Nanos> {
         let scripts = self.running().map(|flags| Nanos(flags.script_since.load(Ordering::Relaxed)));
-        let commands = self.channels.iter().filter_map(|channel| channel.busy_since);
+        let commands = self.channels.iter().filter_map(|channel| channel.liveness.busy_since());
 
         scripts.filter(|since| since.0 > 0).chain(commands).min().map(|since| now.since(since))
     }
@@ -494,7 +473,7 @@ impl Stores {
                 channel.waker.wake();
                 // A congested shard gets no directives, but it is alive as long as its ring moves.
                 if !channel.overflow.is_empty() {
-                    channel.last_seen.1 = now;
+                    channel.liveness.record_progress(now);
                 }
             }
         }

@@ -48,6 +48,7 @@ pub(super) struct Process {
     pub(super) domain: FailureDomain,
     /// The next primary that the simulated operator has requested through this node, if any.
     pub(super) successor: Option<Successor>,
+    pub(super) is_resigning: bool,
     pub(super) reads: Reads,
     /// Whether the node's clients come through proxy ports, whose links a handover drains.
     pub(super) is_proxied: bool,
@@ -94,6 +95,7 @@ impl Process {
             disk_latency: DiskLatency::default(),
             domain: FailureDomain::default(),
             successor: None,
+            is_resigning: false,
             reads: Reads::default(),
             is_proxied: false,
             has_slow_command: false,
@@ -293,6 +295,7 @@ impl Process {
             is_clean: true,
             has_waiting_reads: self.reads.has_waiters(),
             successor: self.successor,
+            is_resigning: self.is_resigning && self.successor.is_some(),
             has_clients: self.has_slow_command
                 || self.is_proxied && !(self.replicator.is_draining() && self.held.is_empty()),
             ..LocalState::default()

@@ -199,6 +199,22 @@ fn a_requested_failover_awaits_a_slow_command_or_is_cancelled() {
     }
 }
 
+#[test]
+#[ignore = "ci: slow"]
+fn a_resignation_hands_over_beside_a_command_that_never_ends() {
+    let mut world = World::formed(2, Acknowledge::Replicas, 3);
+    world.machines[0].unhealthy_until = world.time + 500; // when the request lapses
+
+    let primary = world.machines[0].process.as_mut().unwrap();
+    primary.has_slow_command = true;
+    primary.successor = Some(Successor::Any);
+    primary.is_resigning = true;
+    world.run_for(false, 4_500);
+
+    assert_ne!(world.map().sets[0].primary, 0);
+    assert!(world.map().sets[0].is_handover);
+}
+
 /// Injects `fault` into a new simulated cluster up to `rounds` times. Returns whether any client
 /// reply was inconsistent.
 fn has_wrong_reply(mutant: Option<Mutant>, rounds: usize, fault: fn(&mut World)) -> bool {
