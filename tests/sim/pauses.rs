@@ -3,6 +3,7 @@
 mod replica;
 
 use std::cell::{Cell, RefCell};
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 
 use dataplane::publish::{Publisher, publication};
@@ -46,6 +47,7 @@ pub struct Scene {
 struct Visitor {
     request: String,
     link: Option<usize>,
+    sent_us: u64,
     response: Vec<u8>,
 }
 
@@ -57,6 +59,8 @@ pub struct Outcome {
     pub early: Vec<String>,
     /// The rest of each response.
     pub late: Vec<String>,
+    /// The wall clock in microseconds, from the visitors' requests to the last response.
+    pub span_us: RangeInclusive<u64>,
 }
 
 fn deliver_all(net: &RefCell<Net>) -> bool {
@@ -128,9 +132,32 @@ impl Scene {
         self.read(self.client)
     }
 
+    /// Opens `count` HTTP connections, whose `request` arrives together with the next commands.
+    pub fn crowd(&mut self, count: usize, request: &str) {
+        let connect = |_| self.node.net.borrow_mut().connect_to(HTTP).unwrap();
+        let links: Vec<_> = (0..count).map(connect).collect();
+        self.settle();
+
+        for link in links {
+            self.node.net.borrow_mut().write(link, request.as_bytes());
+        }
+    }
+
+    /// Like [`Self::run`], for a client that half-closes its connection after the commands.
+    pub fn run_last(&mut self, commands: &str, requests: &[String], pause: Nanos) -> Outcome {
+        self.node.net.borrow_mut().write(self.client, commands.as_bytes());
+        self.node.net.borrow_mut().finish(self.client);
+        self.run_sent(requests, pause)
+    }
+
     /// Runs `commands`. While the long one runs, a new client connects for each of the `requests`,
     /// and each pause takes `pause`. A request that is not HTTP goes to the Redis port.
     pub fn run(&mut self, commands: &str, requests: &[String], pause: Nanos) -> Outcome {
+        self.node.net.borrow_mut().write(self.client, commands.as_bytes());
+        self.run_sent(requests, pause)
+    }
+
+    fn run_sent(&mut self, requests: &[String], pause: Nanos) -> Outcome {
         let visitors = Visitor::for_each(requests);
 
         let net = self.node.net.clone();
@@ -149,7 +176,6 @@ impl Scene {
             }
         });
 
-        self.node.net.borrow_mut().write(self.client, commands.as_bytes());
         deliver_all(&self.node.net);
         while self.node.is_runnable(0) {
             self.node.step_beside(0, visit.clone());
@@ -157,7 +183,11 @@ impl Scene {
         self.settle();
 
         let visitors = visitors.take();
+        let sent_us = visitors.first().map_or(0, |it| it.sent_us);
+        let ended_us = self.node.net.borrow().now().wall_us;
+
         Outcome {
+            span_us: sent_us..=ended_us,
             replies: self.read(self.client),
             early: visitors.iter().map(|it| String::from_utf8_lossy(&it.response).into()).collect(),
             late: visitors.iter().filter_map(|it| Some(self.read(it.link?))).collect(),
@@ -167,7 +197,12 @@ impl Scene {
 
 impl Visitor {
     fn for_each(requests: &[String]) -> Rc<RefCell<Vec<Self>>> {
-        let new = |it: &String| Self { request: it.clone(), link: None, response: Vec::new() };
+        let new = |it: &String| Self {
+            request: it.clone(),
+            link: None,
+            sent_us: 0,
+            response: Vec::new(),
+        };
         Rc::new(RefCell::new(requests.iter().map(new).collect()))
     }
 
@@ -181,6 +216,7 @@ impl Visitor {
         let link = if is_http { net.connect_to(HTTP) } else { net.connect() }.unwrap();
         net.write(link, self.request.as_bytes());
         self.link = Some(link);
+        self.sent_us = net.now().wall_us;
     }
 }
 

@@ -50,8 +50,6 @@ const MAX_FRONT_TIME: Nanos = Nanos(6 * Nanos::MILLISECOND.0);
 const MAX_EVENT_TIME: Nanos = Nanos(100_000);
 /// How much more time than a paused command the front may take before both get the same.
 const MAX_FRONT_LEAD: Nanos = Nanos(20 * Nanos::MILLISECOND.0);
-/// [`quota::begin_part`] grants one part in this many of its argument.
-const PART_DIVISOR: u64 = 3;
 
 /// A shard's [`Front`], with all that it needs to run.
 pub(super) struct SharedFront<D> {
@@ -285,7 +283,7 @@ impl<D: Driver> SharedFront<D> {
 
         let duration = ended.since(began.mono);
         match pauses.share.record(Round { duration, cpu_before, cpu_after }) {
-            Some(owed) => quota::begin_part(Nanos(owed.0 * PART_DIVISOR)),
+            Some(owed) => begin_part_of(owed),
             None => Self::begin_commands(duration, events),
         }
         duration
@@ -318,6 +316,12 @@ impl<D: Driver> SharedFront<D> {
             pauses.scripts_delayed_until = now;
         }
     }
+}
+
+/// Lets the work run for `time`, or for its ordinary quota if that is longer.
+fn begin_part_of(time: Nanos) {
+    // Work gets a third of the light work that has preceded it.
+    quota::begin_part(Nanos(3 * time.0));
 }
 
 /// The part of `front_time` that the work for `events` can explain.
@@ -383,6 +387,22 @@ mod tests {
             rounds += 1;
         }
         100 * work_time.0 / (work_time.0 + rounds * front_time.0)
+    }
+
+    #[test]
+    fn the_work_gets_the_time_that_it_is_owed() {
+        let simulated =
+            quota::Quota { time: quota::Quota::DEFAULT_TIME, clock: quota::Clock::Estimates };
+
+        quota::with_quota(simulated, || {
+            begin_part_of(Nanos(3_000_000));
+
+            (0..2_900).for_each(|_| quota::spend(1_000));
+            assert!(!quota::is_used_up());
+
+            (0..200).for_each(|_| quota::spend(1_000));
+            assert!(quota::is_used_up());
+        });
     }
 
     #[test]

@@ -57,3 +57,57 @@ fn a_filter_sees_no_key_that_had_expired_before_its_request() {
         }
     }
 }
+
+/// Where in a turn a long command runs.
+#[derive(Clone, Copy, Debug)]
+enum Place {
+    Alone,
+    FullBatch,
+    EndOfInput,
+    ScriptGroup,
+}
+
+#[test]
+fn the_time_of_a_filters_command_lies_between_its_request_and_its_response() {
+    const TTL_MS: u64 = 3_600_000;
+    let script = format!(
+        "local key = req.get('path') redis.call('set', key, 1, 'px', {TTL_MS}) \
+         return req.respond(200, tostring(redis.call('pexpiretime', key)))"
+    );
+    let request_for = |path: &str| format!("GET /{path} HTTP/1.1\r\nHost: a\r\n\r\n");
+    let requests: Vec<_> = (0..8).map(|n| request_for(&format!("visitor{n}"))).collect();
+
+    for shards in [1, 4] {
+        for pause in [Nanos(2_000_000), Nanos(50_000_000)] {
+            for place in [Place::Alone, Place::FullBatch, Place::EndOfInput, Place::ScriptGroup] {
+                let mut scene = scene(shards, &format!("timeout: 1m, request: \"{script}\""));
+                scene.run(SORT, &requests, Nanos(0)); // opens the links to the Redis server
+
+                let outcome = match place {
+                    Place::Alone => scene.run(SORT, &requests, pause),
+                    Place::FullBatch => {
+                        scene.run(&format!("{SORT}{}", "GET b\r\n".repeat(200)), &requests, pause)
+                    }
+                    Place::EndOfInput => scene.run_last(SORT, &requests, pause),
+                    Place::ScriptGroup => {
+                        scene.crowd(12 * usize::from(shards), &request_for("crowd"));
+                        scene.run(SORT, &requests, pause)
+                    }
+                };
+
+                let allowed = outcome.span_us.start() / 1_000..=outcome.span_us.end() / 1_000;
+                assert_eq!(outcome.late.len(), requests.len());
+                for (early, late) in outcome.early.iter().zip(&outcome.late) {
+                    let response = format!("{early}{late}");
+                    let (_, body) = response.split_once("\r\n\r\n").expect("a response");
+                    let time = body.trim().parse::<u64>().expect(&response) - TTL_MS;
+
+                    assert!(
+                        allowed.contains(&time),
+                        "{place:?}, {shards} shards, {pause:?}: {time} is outside of {allowed:?}"
+                    );
+                }
+            }
+        }
+    }
+}
