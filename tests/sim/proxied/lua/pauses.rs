@@ -67,47 +67,58 @@ enum Place {
     ScriptGroup,
 }
 
-#[test]
-fn the_time_of_a_filters_command_lies_between_its_request_and_its_response() {
+/// Sends requests during a long command, and checks the times that their filters' commands see.
+fn has_valid_times(shards: u16, place: Place, pause: Nanos) -> bool {
     const TTL_MS: u64 = 3_600_000;
     let script = format!(
-        "local key = req.get('path') redis.call('set', key, 1, 'px', {TTL_MS}) \
-         return req.respond(200, tostring(redis.call('pexpiretime', key)))"
+        "local time = redis.call('time') local key = req.get('path') \
+         redis.call('set', key, 1, 'px', {TTL_MS}) local expiry = redis.call('pexpiretime', key) \
+         return req.respond(200, time[1] .. ' ' .. time[2] .. ' ' .. expiry)"
     );
     let request_for = |path: &str| format!("GET /{path} HTTP/1.1\r\nHost: a\r\n\r\n");
     let requests: Vec<_> = (0..8).map(|n| request_for(&format!("visitor{n}"))).collect();
 
+    let mut scene = scene(shards, &format!("timeout: 1m, request: \"{script}\""));
+    scene.run(SORT, &requests, Nanos(0)); // opens the links to the Redis server
+
+    let outcome = match place {
+        Place::Alone => scene.run(SORT, &requests, pause),
+        Place::FullBatch => {
+            scene.run(&format!("{SORT}{}", "GET b\r\n".repeat(200)), &requests, pause)
+        }
+        Place::EndOfInput => scene.run_last(SORT, &requests, pause),
+        Place::ScriptGroup => {
+            scene.crowd(12 * usize::from(shards), &request_for("crowd"));
+            scene.run(SORT, &requests, pause)
+        }
+    };
+    assert_eq!(outcome.late.len(), requests.len());
+
+    let span_ms = outcome.span_us.start() / 1_000..=outcome.span_us.end() / 1_000;
+    outcome.early.iter().zip(&outcome.late).all(|(early, late)| {
+        let response = format!("{early}{late}");
+        let (_, body) = response.split_once("\r\n\r\n").expect("a response");
+        let numbers: Vec<u64> = body.split_whitespace().map_while(|it| it.parse().ok()).collect();
+        let [seconds, micros, expiry_ms] = numbers[..] else { panic!("{response}") };
+
+        outcome.span_us.contains(&(seconds * 1_000_000 + micros))
+            && span_ms.contains(&(expiry_ms - TTL_MS))
+    })
+}
+
+#[test]
+fn the_time_of_a_filters_command_lies_between_its_request_and_its_response() {
+    let mut violations = Vec::new();
+
     for shards in [1, 4] {
-        for pause in [Nanos(2_000_000), Nanos(50_000_000)] {
-            for place in [Place::Alone, Place::FullBatch, Place::EndOfInput, Place::ScriptGroup] {
-                let mut scene = scene(shards, &format!("timeout: 1m, request: \"{script}\""));
-                scene.run(SORT, &requests, Nanos(0)); // opens the links to the Redis server
-
-                let outcome = match place {
-                    Place::Alone => scene.run(SORT, &requests, pause),
-                    Place::FullBatch => {
-                        scene.run(&format!("{SORT}{}", "GET b\r\n".repeat(200)), &requests, pause)
-                    }
-                    Place::EndOfInput => scene.run_last(SORT, &requests, pause),
-                    Place::ScriptGroup => {
-                        scene.crowd(12 * usize::from(shards), &request_for("crowd"));
-                        scene.run(SORT, &requests, pause)
-                    }
-                };
-
-                let allowed = outcome.span_us.start() / 1_000..=outcome.span_us.end() / 1_000;
-                assert_eq!(outcome.late.len(), requests.len());
-                for (early, late) in outcome.early.iter().zip(&outcome.late) {
-                    let response = format!("{early}{late}");
-                    let (_, body) = response.split_once("\r\n\r\n").expect("a response");
-                    let time = body.trim().parse::<u64>().expect(&response) - TTL_MS;
-
-                    assert!(
-                        allowed.contains(&time),
-                        "{place:?}, {shards} shards, {pause:?}: {time} is outside of {allowed:?}"
-                    );
+        for place in [Place::Alone, Place::FullBatch, Place::EndOfInput, Place::ScriptGroup] {
+            // The short pauses together stay below the lag after which any command gets a new time.
+            for pause in [Nanos(10_000), Nanos(2_000_000)] {
+                if !has_valid_times(shards, place, pause) {
+                    violations.push((shards, place, pause));
                 }
             }
         }
     }
+    assert!(violations.is_empty(), "{violations:?}");
 }
