@@ -578,6 +578,10 @@ impl Primary {
     /// The next primary that an operator has requested, through this node or a follower, if a
     /// handover to it would succeed.
     fn requested_successor(&self, cx: &Context) -> Option<Successor> {
+        // A node that resigns soon loses its Raft leader. It then falls silent, and the replicas fail over.
+        let resigns = self.failover.is_some_and(|failover| failover.is_resignation);
+        let can_propose = || cx.view.has_leader && self.gate(cx).lease_until > cx.now;
+
         let followers = self.feeds.values().filter(|feed| !feed.is_silent(cx.now));
         let mut requests = followers
             .filter_map(|feed| feed.ack.successor)
@@ -587,9 +591,7 @@ impl Primary {
             let is_fit = |(node, feed): (MemberId, &Feed)| {
                 to.allows(node) && feed.ack.health == Health::Good
             };
-            cx.view.has_leader
-                && self.gate(cx).lease_until > cx.now
-                && self.successors(cx).any(is_fit)
+            (resigns || can_propose()) && self.successors(cx).any(is_fit)
         })
     }
 
