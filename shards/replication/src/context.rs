@@ -130,8 +130,8 @@ pub struct LocalState {
     /// Whether a client may still await replies from this node. A planned handover waits for
     /// them ([`super::Replicator::is_draining`]).
     pub has_clients: bool,
-    /// The age of the oldest script that is running, or of a command that keeps its shard from taking
-    /// part in a handover.
+    /// The age of the oldest running script, or the time for which a shard has not responded, as in a
+    /// long command.
     pub oldest_command: Option<Nanos>,
 }
 

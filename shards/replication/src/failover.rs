@@ -11,9 +11,9 @@ use super::primary::DRAIN_TIMEOUT;
 
 /// How long a failover waits for scripts and long commands.
 const WAIT_TIMEOUT: Nanos = millis(4_000);
-/// No drain begins beside an older script. Waiting for younger ones would not end beside clients whose
-/// short scripts overlap.
-const MAX_SHORT_COMMAND_TIME: Nanos = millis(50);
+/// A drain begins beside a script whose age is below the time waited, divided by this value. Waiting for
+/// all scripts would not end beside clients whose scripts overlap.
+const AGE_DIVISOR: u64 = 5;
 /// The age at which such a script ends the drain, so that the primary serves again.
 const MAX_DRAINED_COMMAND_TIME: Nanos = millis(1_000);
 
@@ -45,7 +45,7 @@ impl Failover {
         let waited = now.since(self.since);
         let max_age = match draining_since {
             Some(_) => MAX_DRAINED_COMMAND_TIME,
-            None => MAX_SHORT_COMMAND_TIME.min(waited),
+            None => Nanos(waited.0 / AGE_DIVISOR),
         };
 
         if oldest_command.is_some_and(|age| age >= max_age) {
@@ -73,7 +73,10 @@ mod tests {
             ("it still runs", Some(4_040), None, 3_990, Serve),
             ("it outlasts the wait", Some(4_050), None, 4_000, Cancel),
             ("a later script", Some(200), None, 300, Serve),
-            ("only short later scripts", Some(40), None, 100, Drain),
+            ("the shards have not responded since the request", Some(0), None, 0, Serve),
+            ("only short later scripts", Some(10), None, 100, Drain),
+            ("longer scripts overlap", Some(400), None, 1_900, Serve),
+            ("they still do", Some(400), None, 2_100, Drain),
             ("one of them runs during the drain", Some(900), Some(100), 910, Drain),
             ("it is long", Some(1_000), Some(100), 1_010, Serve),
             ("a late drain has its own time", None, Some(3_900), 7_000, Drain),

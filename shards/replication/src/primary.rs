@@ -143,6 +143,10 @@ impl Primary {
         matches!(self.phase, Phase::Active(_)) && cx.local.mode == Some(StoreMode::Primary)
     }
 
+    pub(super) fn has_failover(&self) -> bool {
+        self.failover.is_some()
+    }
+
     /// Whether a handover is due or has begun, so that no further command may start.
     pub(super) fn is_draining(&self) -> bool {
         self.draining_since.is_some() || matches!(self.phase, Phase::HandingOver { .. })

@@ -420,6 +420,12 @@ impl Replicator {
         }
     }
 
+    /// Whether this primary has accepted a requested failover, and so needs a current
+    /// [`LocalState::oldest_command`].
+    pub fn has_failover(&self) -> bool {
+        matches!(&self.state, State::Primary(primary) if primary.has_failover())
+    }
+
     /// Whether this primary is about to hand over. The caller must start no further command, release
     /// the replies of those that have run, and then clear [`LocalState::has_clients`].
     pub fn is_draining(&self) -> bool {

@@ -19,12 +19,13 @@ pub(super) struct Liveness {
     progress_at: Nanos,
     /// The total time of the shard's pauses at the last check.
     paused: Nanos,
-    busy_since: Option<Nanos>,
+    /// When `seen` has last changed.
+    responded_at: Nanos,
 }
 
 impl Liveness {
     pub(super) fn new(clock: Arc<ShardClock>, now: Nanos) -> Self {
-        Self { clock, seen: 0, progress_at: now, paused: Nanos(0), busy_since: None }
+        Self { clock, seen: 0, progress_at: now, paused: Nanos(0), responded_at: now }
     }
 
     /// Records the version of the update that the shard has `seen`. It `is_idle` if none waits for it.
@@ -34,11 +35,11 @@ impl Liveness {
         self.paused = paused;
 
         if seen != self.seen || is_idle {
-            self.seen = seen;
-            self.busy_since = None;
             self.record_progress(now);
-        } else {
-            self.busy_since.get_or_insert(now);
+        }
+        if seen != self.seen {
+            self.seen = seen;
+            self.responded_at = now;
         }
     }
 
@@ -50,9 +51,9 @@ impl Liveness {
         now.since(self.progress_at) > STALL_TIMEOUT
     }
 
-    /// Since when the shard has not read an update, although one waits.
-    pub(super) fn busy_since(&self) -> Option<Nanos> {
-        self.busy_since
+    /// When the shard has last read an update. A long command may have run ever since.
+    pub(super) fn responded_at(&self) -> Nanos {
+        self.responded_at
     }
 }
 
@@ -80,6 +81,18 @@ mod tests {
     fn a_shard_is_hung_after_eight_seconds_without_its_pauses() {
         assert_eq!(stalls_in_second(Nanos(0)), Some(9));
         assert_eq!(stalls_in_second(millis(500)), Some(17));
+    }
+
+    #[test]
+    fn only_reading_an_update_shows_that_no_long_command_runs() {
+        let mut liveness = Liveness::new(Arc::default(), Nanos(0));
+
+        liveness.observe(1, true, millis(20));
+        liveness.observe(1, true, millis(180));
+        assert_eq!(liveness.responded_at(), millis(20));
+
+        liveness.observe(2, true, millis(200));
+        assert_eq!(liveness.responded_at(), millis(200));
     }
 
     #[test]

@@ -477,6 +477,7 @@ impl Service {
         let upstream = is_replica.then(|| report::upstream(session, &self.endpoints)).flatten();
         if self.node.stores.needs_directive(mode, route, &slots, now)
             || !self.node.stores.has_upstream(upstream.as_ref())
+            || session.replicator.has_failover() && self.node.stores.may_probe(now)
         {
             let topology = report::topology(session, &self.node.links, &self.hello.endpoint, now);
             let topology = topology.filter(|_| mode.is_primary()).map(Arc::new);

@@ -26,6 +26,8 @@ use crate::shard::{CacheHandle, KeyShardPin, SharedRebalance};
 /// Interval at which the replication thread resends its current directive (mode and routing) to the
 /// shards, as a liveness check.
 const DIRECTIVE_INTERVAL: Nanos = millis(200);
+/// Replaces [`DIRECTIVE_INTERVAL`] while a failover waits for a moment without long commands.
+const PROBE_INTERVAL: Nanos = millis(10);
 /// Flow-control window for sending keys in a full resync, slot migration or backup: the number of
 /// unconsumed chunks that each shard may send.
 const CHUNK_CREDIT: u32 = 4;
@@ -280,12 +282,22 @@ impl Stores {
         is_stalled
     }
 
-    /// The age of the oldest running script, or of a command that keeps a shard from reading updates.
+    /// The age of the oldest running script, or the longest time since a shard has read an update.
     pub(super) fn oldest_command(&self, now: Nanos) -> Option<Nanos> {
         let scripts = self.running().map(|flags| Nanos(flags.script_since.load(Ordering::Relaxed)));
-        let commands = self.channels.iter().filter_map(|channel| channel.liveness.busy_since());
+        let shards = self.channels.iter().zip(&self.shared.shards);
+        let running = shards.filter(|(_, flags)| !flags.has_ended.load(Ordering::Relaxed));
+        let commands = running.map(|(channel, _)| channel.liveness.responded_at());
 
         scripts.filter(|since| since.0 > 0).chain(commands).min().map(|since| now.since(since))
+    }
+
+    /// Whether another directive would make [`Self::oldest_command`] more exact.
+    pub(super) fn may_probe(&self, now: Nanos) -> bool {
+        let has_read =
+            |it: &ShardFlags| it.seen.load(Ordering::Relaxed) == self.directive.generation;
+
+        now.since(self.directed_at) >= PROBE_INTERVAL && self.running().all(has_read)
     }
 
     /// Whether the shards have already been sent the primary, the hash slots and the in-sync status
