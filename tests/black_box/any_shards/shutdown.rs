@@ -44,15 +44,20 @@ fn the_shutdown_command_stops_the_node(driver: &str) {
     }
 }
 
-fn a_subscriber_that_does_not_read_does_not_delay_shutdown(driver: &str) {
+fn unread_messages_do_not_delay_shutdown(driver: &str) {
     let mut node = Node::start_with(Options::driver(driver).arg("--drain-timeout=600"));
     let mut subscriber = node.client();
     subscriber.call("SUBSCRIBE news");
+
+    let mut tracker = node.client();
+    tracker.call("HELLO 3");
+    assert_eq!(tracker.call("CLIENT TRACKING ON BCAST"), Value::ok());
 
     let mut publisher = node.client();
     let message = "m".repeat(1 << 20);
     for _ in 0..16 {
         assert_eq!(publisher.command(&["PUBLISH", "news", &message]), Value::Int(1));
+        assert_eq!(publisher.command(&["SET", &message, "1"]), Value::ok());
     }
 
     // Its replies would keep the node for 30 s.
@@ -216,7 +221,7 @@ on_each_driver!(
     idle_clients_do_not_delay_shutdown,
     the_shutdown_command_stops_the_node,
     #[ignore = "ci: slow"]
-    a_subscriber_that_does_not_read_does_not_delay_shutdown,
+    unread_messages_do_not_delay_shutdown,
     in_flight_requests_finish,
     #[ignore = "ci: slow"]
     received_requests_get_replies,

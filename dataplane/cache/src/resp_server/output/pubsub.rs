@@ -7,6 +7,7 @@
 
 use driver::conn::{Pool, SendList};
 use driver::{ConnKey, Driver};
+use shards::command::Flags;
 use shards::pubsub::{Publication, Subscriber};
 use shards::reply::{Protocol, Reply};
 use shards::session::{KEY_EVENT_LINK_NAME, ServerMode, Session};
@@ -54,9 +55,13 @@ impl TrailingMessages {
         self.commands = session.commands;
     }
 
-    /// Whether a subscriber's or monitor's last `unsent_bytes` are all messages.
+    /// Whether a client's last `unsent_bytes` are all messages, such as the invalidations of its cache.
     pub(in crate::resp_server) fn covers(&self, session: &Session, unsent_bytes: usize) -> bool {
-        session.is_listening() && !self.has_later_reply(session) && unsent_bytes <= self.bytes
+        // Messages overtake the reply to a blocked command.
+        let may_be_overtaken = session.last_command.is_some_and(|it| it.flags.has(Flags::BLOCKING));
+        let ends_with_messages = self.bytes > 0 && !self.has_later_reply(session);
+
+        ends_with_messages && !may_be_overtaken && unsent_bytes <= self.bytes
     }
 
     /// With RESP2, a subscriber's PING only checks the connection, and its reply is like a message.
