@@ -37,7 +37,7 @@ const QUERY_ZONE: u16 = 15_053;
 /// The packet mark of a SYN that the firewall has admitted, and of its copy. The marks leave alone
 /// the bits that Kubernetes uses.
 const ADMITTED: &str = "0x3a9c0000";
-/// The packet mark of a copy that goes to [`CALLER_PORT`].
+/// The packet mark of such a SYN or copy once the program is known to listen. It goes to [`CALLER_PORT`].
 const TO_CALLER_PORT: &str = "0x3a9d0000";
 /// The packet mark of a copy that goes to [`INBOUND_PORT`].
 const TO_INBOUND_PORT: &str = "0x3a9e0000";
@@ -161,29 +161,48 @@ impl<'a> Tables<'a> {
             return String::new();
         }
         let ports: Vec<_> = self.rules.port.iter().map(u16::to_string).collect();
-        let to_program = format!("iif != lo tcp dport {{ {} }}", ports.join(", "));
+        let ports = format!("{{ {} }}", ports.join(", "));
+        let to_program = format!("iif != lo tcp dport {ports}");
+        let syn = "tcp flags & (syn | ack) == syn";
+        let marks = format!("{{ {ADMITTED}, {TO_CALLER_PORT} }}");
+
+        // `retransmissions`: a caller repeats its SYN if the sidecar's backlog was full, or if its address is
+        // link-local, which a reply to the copy cannot reach. Conntrack redirects that SYN at once. So it
+        // gets the program's port back for the firewall, and `admitted` redirects it again.
+        let retransmissions = [format!(
+            "iif != lo {syn} tcp dport {{ {CALLER_PORT}, {INBOUND_PORT} }} \
+             ct original proto-dst {ports} tcp dport set ct original proto-dst"
+        )];
 
         // `admitted` runs after all firewalls, and marks a caller's SYN. Conntrack has changed its source
         // port if the sidecar uses the same one, so that is undone. A copy that still has the mark was not
-        // redirected, and is refused as if there were no sidecar.
+        // redirected, and is refused as if there were no sidecar. Only here can `socket` find a program that is
+        // bound to the caller's interface.
         let admitted = [
-            format!("meta mark {ADMITTED} reject with tcp reset"),
+            format!("meta mark {marks} reject with tcp reset"),
+            format!("ct status dnat {to_program} {syn} tcp dport set ct reply proto-src"),
             "ct status dnat accept".into(),
             format!(
-                "{to_program} tcp flags & (syn | ack) == syn tcp sport set ct original proto-src \
-                 meta mark set {ADMITTED}"
+                "{to_program} {syn} tcp sport set ct original proto-src meta mark set {ADMITTED}"
             ),
+            format!("meta mark {ADMITTED} socket wildcard <= 1 meta mark set {TO_CALLER_PORT}"),
         ];
 
         // `copies`: a copy is untracked, and setting its zone tracks it again. The connection's later
         // packets follow that conntrack entry.
-        let copies = [format!("iif lo meta mark {ADMITTED} ct zone set 0")];
+        let copies = [format!("iif lo meta mark {marks} ct zone set 0")];
 
         // `listeners` chooses where a copy goes. With the source port 0, `socket` finds only listeners. Unless
         // the program listens on the dialled address, the mark stays, and the caller can try its next address.
         // A sidecar of release 0.5.0, or one with `--expose-loopback`, does not listen on the caller port.
+        // The machine's own rules may have overwritten the mark, so the chain runs after them and restores it:
+        // other packets on loopback were confirmed by conntrack on their way out.
         let listeners = [
-            format!("meta mark != {ADMITTED} accept"),
+            format!(
+                "iif lo tcp dport {ports} {syn} ct status & confirmed == 0 \
+                 meta mark != {TO_CALLER_PORT} meta mark set {ADMITTED}"
+            ),
+            format!("meta mark != {marks} accept"),
             "tcp sport set 0".into(),
             format!("socket wildcard <= 1 meta mark set {TO_CALLER_PORT}"),
             format!("tcp dport set {CALLER_PORT}"),
@@ -208,10 +227,11 @@ impl<'a> Tables<'a> {
 
         [
             chain("admitted", "filter hook input priority 1000", &admitted),
-            chain("copies", "filter hook prerouting priority -300", &copies),
-            chain("listeners", "filter hook prerouting priority -150", &listeners),
+            chain("copies", "filter hook prerouting priority -350", &copies),
+            chain("listeners", "filter hook prerouting priority -111", &listeners),
             restore.into(),
             chain("prerouting", "nat hook prerouting priority -110", &prerouting),
+            chain("retransmissions", "filter hook prerouting priority -99", &retransmissions),
         ]
         .concat()
     }
@@ -255,7 +275,8 @@ impl<'a> Tables<'a> {
 /// The table whose chain `input` replaces an admitted SYN by a copy on loopback. The family `inet`
 /// has no `dup`.
 fn copying_table(family: &str, loopback: &str) -> String {
-    let rule = format!("meta mark {ADMITTED} dup to {loopback} device lo drop");
+    let rule =
+        format!("meta mark {{ {ADMITTED}, {TO_CALLER_PORT} }} dup to {loopback} device lo drop");
     table(family, &chain("input", "filter hook input priority 1001", &[rule]))
 }
 

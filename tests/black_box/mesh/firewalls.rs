@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Output};
 use std::time::Duration;
@@ -19,7 +19,8 @@ use support::{BUSY, Node, Options, eventually, root, tools};
 const FRIEND: usize = 0;
 const STRANGER: usize = 1;
 const API: usize = 2;
-/// The program has these TCP and HTTP ports in both families, one only for IPv4, and one on loopback.
+/// The program has these TCP and HTTP ports in both families, one only for IPv4, and one on loopback
+/// and on its link-local address.
 const PORTS: [u16; 4] = [9000, 9001, 9002, 9003];
 /// The kernel completes a handshake by itself, so only a dropped SYN takes this long.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -39,13 +40,23 @@ fn address_v6(machine: usize) -> String {
     format!("fd00:77::{}", machine + 1)
 }
 
+fn link_local_address(machine: usize) -> String {
+    format!("fe80::77:{}", machine + 1)
+}
+
+/// A listener that is bound to an interface, with the current machine's index of that interface.
+fn link_local_program() -> SocketAddr {
+    let host = format!("{}%card", link_local_address(API));
+    (host, PORTS[3]).to_socket_addrs().expect("an interface").next().expect("an address")
+}
+
 fn tell_address(line: &mut Line, _: &ScriptRequest) -> io::Result<bool> {
     let client = line.stream.peer_addr()?.ip().to_canonical();
     line.whole(client.to_string().as_bytes()).map(|_| false)
 }
 
-fn call(to: SocketAddr) -> Call {
-    let mut stream = match TcpStream::connect_timeout(&to, CONNECT_TIMEOUT) {
+fn call(to: SocketAddr, connect_timeout: Duration) -> Call {
+    let mut stream = match TcpStream::connect_timeout(&to, connect_timeout) {
         Ok(stream) => stream,
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => return Call::Refused,
         Err(_) => return Call::Blocked,
@@ -64,9 +75,10 @@ fn call(to: SocketAddr) -> Call {
 
 struct Site {
     node: Node,
+    /// Dropped before the machines, which take their addresses with them.
+    _programs: Vec<Upstream>,
     machines: Machines,
     dir: Folder,
-    _programs: Vec<Upstream>,
 }
 
 impl Site {
@@ -75,18 +87,24 @@ impl Site {
         let dir = Folder::new();
         let machines = Machines::new(3);
         for machine in [FRIEND, STRANGER, API] {
-            let add = format!("address add {}/64 dev card nodad", address_v6(machine));
-            machines.on(machine, || tools::must(Command::new("ip").args(add.split(' ')), LIMIT));
+            for ip in [address_v6(machine), link_local_address(machine)] {
+                let add = format!("address add {ip}/64 dev card nodad");
+                machines
+                    .on(machine, || tools::must(Command::new("ip").args(add.split(' ')), LIMIT));
+            }
         }
 
         machines.enter(API);
-        let serve = |at| Upstream::on(TcpListener::bind(at).expect("listen"), tell_address);
-        let programs = ["[::]:9000", "[::]:9001", "0.0.0.0:9002", "127.0.0.1:9003"].map(serve);
+        let serve =
+            |at: SocketAddr| Upstream::on(TcpListener::bind(at).expect("listen"), tell_address);
+        let addresses = ["[::]:9000", "[::]:9001", "0.0.0.0:9002", "127.0.0.1:9003"];
+        let addresses = addresses.map(|it| it.parse().expect("an address"));
+        let programs = addresses.into_iter().chain([link_local_program()]).map(serve).collect();
 
         machines.enter(FRIEND);
         let options = Options::default().arg("--data-dir").arg(dir.path("node").to_string_lossy());
         let node = Node::start_with(options.arg("--peer").arg(format!("{}:7900", address(FRIEND))));
-        Self { node, machines, dir, _programs: programs.into() }
+        Self { node, machines, dir, _programs: programs }
     }
 
     fn start_sidecar(&self, driver: &str) -> Sidecar {
@@ -115,7 +133,8 @@ impl Site {
         let targets = ips.into_iter().flat_map(|ip| PORTS.map(|port| SocketAddr::new(ip, port)));
 
         std::thread::scope(|scope| {
-            let start = |to| scope.spawn(move || self.machines.on(machine, || call(to)));
+            let start =
+                |to| scope.spawn(move || self.machines.on(machine, || call(to, CONNECT_TIMEOUT)));
             let calls: Vec<_> = targets.map(start).collect();
             calls.into_iter().map(|call| call.join().expect("a call")).collect()
         })
@@ -152,7 +171,7 @@ fn callers_fare_as_without_interception(firewall: &str, driver: &str) {
     let site = Site::new();
     tools::installed(tools::cache().join("firewalls"));
     let mut start = Command::new(root().join("tests/firewall"));
-    start.args([firewall, &address(FRIEND), &address_v6(FRIEND)]);
+    start.args([firewall, &address(FRIEND), &address_v6(FRIEND), &link_local_address(FRIEND)]);
     site.machines.on(API, || tools::must(&mut start, 4 * LIMIT));
 
     let expect_direct_calls = || {
@@ -164,6 +183,17 @@ fn callers_fare_as_without_interception(firewall: &str, driver: &str) {
     let _sidecar = site.start_sidecar(driver);
     let output = site.intercept(Command::new(binary()));
     assert!(!String::from_utf8_lossy(&output.stderr).contains("0.5.0"), "{output:?}");
+    expect_direct_calls();
+
+    // A link-local caller always repeats its SYN, as others do while the sidecar's backlog is full.
+    let seen = call(link_local_program(), LIMIT * BUSY);
+    assert_eq!(seen, Call::SeenAs(link_local_address(FRIEND)));
+
+    // Policy routing and VPNs overwrite packet marks like this.
+    let marks = "table inet marks { chain restore { \
+                 type filter hook prerouting priority -150; meta mark set ct mark; }; }";
+    let mut nft = Command::new(tools::installed("/usr/sbin/nft"));
+    site.machines.on(API, || tools::must(nft.arg(marks), LIMIT));
     expect_direct_calls();
 
     // The served calls have passed the sidecar, since its policy now ends them.
