@@ -43,6 +43,8 @@ pub(crate) struct RuleIdentity {
     route: u64,
     /// Hash of the rule's name, or of its position if it has none.
     name: u64,
+    /// Hash of the rule's distinct matches, which outlast a new name or position.
+    matches: u64,
     /// Whether a request may have reached the rule by more than its host, method and path.
     is_conditional: bool,
 }
@@ -74,6 +76,7 @@ impl RuleIdentity {
         Self {
             route: hash((rule.route(), rule.is_grpc())),
             name: hash(rule.name()),
+            matches: 0,
             is_conditional: filters.is_some_and(|it| it.options.visibility == Visibility::Named),
         }
     }
@@ -86,13 +89,24 @@ fn hash(value: impl Hash) -> u64 {
 }
 
 impl RulesByRoute {
-    /// Lists the rules, and marks those of `plans` that match on headers or query parameters.
+    /// Lists the rules, and adds their matches to the identities in `plans`.
     pub(crate) fn new(config: &CompiledConfig, plans: &mut [RulePlan]) -> Self {
         let mut rules = Vec::new();
+        let mut matches = Vec::new();
         for row in config.route_rows() {
             let identity = &mut plans[row.rule.0 as usize].identity;
             identity.is_conditional |= !row.headers.is_empty() || !row.params.is_empty();
             rules.push((identity.route, row.port, row.rule));
+
+            let conditions = (row.path, row.path_type, row.method, row.headers, row.params);
+            matches.push((row.rule.0, hash(conditions)));
+        }
+
+        // A match has a row for each host and listener.
+        matches.sort_unstable();
+        matches.dedup();
+        for (rule, conditions) in matches {
+            plans[rule as usize].identity.matches ^= conditions;
         }
 
         rules.sort_unstable_by_key(|(route, port, rule)| (*route, port.0, rule.0));
@@ -171,7 +185,7 @@ impl ActiveConfig {
     }
 
     /// The rules of the route of `old` that may now be those of a request: the one that matches it, or
-    /// else those of the same name, or else all. Headers and the query are not kept.
+    /// else those with the same matches or name, or else all. Headers and the query are not kept.
     fn successors(
         &self,
         old: RuleIdentity,
@@ -189,6 +203,9 @@ impl ActiveConfig {
         }
 
         let mut rules = self.rules_by_route.of(old.route, port);
+        if rules.iter().any(|rule| identity(*rule).matches == old.matches) {
+            rules.retain(|rule| identity(*rule).matches == old.matches);
+        }
         if rules.iter().any(|rule| identity(*rule).name == old.name) {
             rules.retain(|rule| identity(*rule).name == old.name);
         }

@@ -280,8 +280,9 @@ fn an_upgrade_of_the_mesh_gateway_ends_no_stream_and_no_request() {
 }
 
 /// A gateway with the listeners `public` for the host `api` and `internal` for all others, and a route
-/// on both. `first_rule` are the further fields of its rule for `/tunnel`.
-fn two_listeners(port: u16, backend: SocketAddr, first_rule: &str) -> String {
+/// on both. `first_rule` are the further fields of its rule for `/tunnel`, and `chat_rule` those of its
+/// rule for a header.
+fn two_listeners(port: u16, backend: SocketAddr, first_rule: &str, chat_rule: &str) -> String {
     let head = "apiVersion: gateway.networking.k8s.io/v1\nmetadata: {name: default}";
     let backends = format!("backendRefs: [{{url: 'http://{backend}'}}]");
     format!(
@@ -289,7 +290,9 @@ fn two_listeners(port: u16, backend: SocketAddr, first_rule: &str) -> String {
          {{name: public, port: {port}, protocol: HTTP, hostname: api}}, \
          {{name: internal, port: {port}, protocol: HTTP}}]}}\n---\n\
          {head}\nkind: HTTPRoute\nspec: {{parentRefs: [{{name: default}}], rules: [\
-         {{{first_rule} matches: [{{path: {{value: /tunnel}}}}], {backends}}}, {{{backends}}}]}}\n"
+         {{{first_rule} matches: [{{path: {{value: /tunnel}}}}], {backends}}}, {{{backends}}}, \
+         {{{chat_rule} matches: [{{path: {{value: /tunnel}}, headers: [{{name: X-Chat, value: a}}]}}], \
+         {backends}}}]}}\n"
     )
 }
 
@@ -300,7 +303,7 @@ fn a_gateway_judges_streams_by_their_listener_rule_and_credentials() {
     let node = cluster(&dir, "home", &[]);
     let program = Upstream::with(([127, 0, 0, 1], 0).into(), echo_tunnel);
     let gateway = free_address();
-    apply(node.admin, &two_listeners(gateway.port(), program.addr, ""));
+    apply(node.admin, &two_listeners(gateway.port(), program.addr, "", ""));
     await_status(gateway, "/bytes/1", 200);
 
     let open = |headers: &str| {
@@ -316,15 +319,21 @@ fn a_gateway_judges_streams_by_their_listener_rule_and_credentials() {
 
     let public = open("Host: api");
     let mut internal = open("Host: other");
+    let mut chat = open("Host: other\r\nX-Chat: a");
     let listener = "targetRefs: [{kind: Gateway, name: default, sectionName: public}]";
     apply(node.admin, &document("AccessPolicy", listener));
     await_end(public);
     assert!(echoes(&mut internal));
 
     let rule = "targetRefs: [{kind: HTTPRoute, name: default, sectionName: ws}]";
-    let named = two_listeners(gateway.port(), program.addr, "name: ws,");
+    let named = two_listeners(gateway.port(), program.addr, "name: ws,", "name: chat,");
     apply(node.admin, &[named, document("AccessPolicy", rule)].join("---\n"));
     await_end(internal);
+    assert!(echoes(&mut chat));
+
+    let chat_rule = "targetRefs: [{kind: HTTPRoute, name: default, sectionName: chat}]";
+    apply(node.admin, &document("AccessPolicy", chat_rule));
+    await_end(chat);
 
     let keys = |key: &str, is_optional: bool| {
         let secret = format!(
