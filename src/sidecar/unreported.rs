@@ -33,7 +33,7 @@ struct Buckets {
     is_unsaved: bool,
 }
 
-fn limit_of(bucket: &[u8]) -> Option<&[u8]> {
+pub(super) fn limit_of(bucket: &[u8]) -> Option<&[u8]> {
     bucket.split(|byte| *byte == b':').next()
 }
 

@@ -33,6 +33,12 @@ impl Delegated {
             _ => None,
         }
     }
+
+    /// Whether this releases a concurrency slot at a node that has missed the first attempt. It needs
+    /// no response.
+    pub fn is_missed_release(&self) -> bool {
+        matches!(self.operation, Operation::Release { .. }) && self.request_id == 0
+    }
 }
 
 /// The limit service's end of the queues to and from a [`Delegate`].

@@ -6,6 +6,7 @@
 //! and the node's levels would replace the local ones, from which the report is made.
 
 mod report;
+mod slots;
 
 use std::io;
 use std::sync::mpsc::{self, Receiver};
@@ -81,7 +82,7 @@ fn forward(delegate: &Delegate, link: LimitLink, reporter: &Reporter) {
         if let Link::Up(mut link) = state {
             // Requests wait for this thread, so it reports only one batch at a time.
             let reported = reporter.report_batch(&mut link, b"");
-            state = match reported.and_then(|_| decide(&mut link, &mut batch)) {
+            state = match reported.and_then(|_| decide(&mut link, &mut batch, reporter)) {
                 Ok(()) => Link::Up(link),
                 Err(error) => {
                     tracing::warn!(
@@ -99,13 +100,19 @@ fn forward(delegate: &Delegate, link: LimitLink, reporter: &Reporter) {
 }
 
 /// Gives each operation the node's outcome.
-fn decide(link: &mut LimitLink, batch: &mut [Delegated]) -> Result<(), LinkError> {
+fn decide(
+    link: &mut LimitLink,
+    batch: &mut [Delegated],
+    reporter: &Reporter,
+) -> Result<(), LinkError> {
     if batch.is_empty() {
         return Ok(());
     }
 
     let calls: Vec<_> = batch.iter().map(|it| call_of(&it.bucket, it.operation)).collect();
-    for (operation, frame) in batch.iter_mut().zip(link.decide(&calls)?) {
+    let frames = link.decide(&calls).inspect_err(|_| reporter.await_grants(link, batch))?;
+
+    for (operation, frame) in batch.iter_mut().zip(frames) {
         operation.outcome = outcome_of(&frame);
     }
 

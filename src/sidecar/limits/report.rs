@@ -5,10 +5,13 @@ use std::time::Duration;
 
 use controlplane::mesh::LimitLink;
 use dataplane::limits::{Command, Delegated, LimitService};
+use dataplane::publish::Publisher;
 use driver::Waker;
 use limit::managed::Operation;
 use net::light::LightError;
+use proxy::ActiveConfig;
 
+use super::slots::Releases;
 use super::{LinkError, MAX_BATCH, call_of, outcome_of};
 use crate::sidecar::proxy::MeshProxy;
 use crate::sidecar::unreported::Unreported;
@@ -27,17 +30,29 @@ pub(super) enum Limit {
 #[derive(Clone)]
 pub(super) struct Reporter {
     unreported: Unreported,
+    releases: Releases,
+    served: Publisher<ActiveConfig>,
     service: Arc<LimitService>,
     shard: Waker,
 }
 
 impl Reporter {
     pub(super) fn new(proxy: &MeshProxy, unreported: Unreported) -> Self {
-        Self { unreported, service: proxy.limits.clone(), shard: proxy.waker.clone() }
+        Self {
+            unreported,
+            releases: Releases::default(),
+            served: proxy.served.clone(),
+            service: proxy.limits.clone(),
+            shard: proxy.waker.clone(),
+        }
     }
 
-    /// Keeps the tokens of a report for a later report. Returns `false` for other operations.
+    /// Keeps granted tokens and missed releases for a later report. Returns `false` for other operations.
     pub(super) fn keep_report(&self, operation: &Delegated) -> bool {
+        if operation.is_missed_release() {
+            self.releases.add(&operation.bucket, operation.operation);
+            return true;
+        }
         let Some(tokens) = operation.reported_tokens() else { return false };
 
         self.unreported.add(&operation.bucket, tokens);
@@ -45,11 +60,21 @@ impl Reporter {
     }
 
     pub(super) fn has_backlog(&self) -> bool {
-        self.unreported.next_after(b"").is_some()
+        self.unreported.next_after(b"").is_some() || !self.releases.is_empty()
+    }
+
+    /// See [`Releases::await_grants`].
+    pub(super) fn await_grants(&self, link: &mut LimitLink, batch: &[Delegated]) {
+        let limits = self.served.subscribe().get().limit_policies();
+        self.releases.await_grants(link, batch, &limits);
     }
 
     /// Reports each bucket once. Usage that is granted meanwhile may be left for later.
     pub(super) fn report_all(&self, link: &mut LimitLink) -> Result<(), LinkError> {
+        while !self.releases.is_empty() {
+            self.releases.send_batch(link)?;
+        }
+
         let mut cursor = Box::default();
 
         while let Some(last) = self.report_batch(link, &cursor)? {
@@ -64,6 +89,8 @@ impl Reporter {
         link: &mut LimitLink,
         cursor: &[u8],
     ) -> Result<Option<Box<[u8]>>, LinkError> {
+        self.releases.send_batch(link)?;
+
         let Some(first) = self.unreported.next_after(cursor) else { return Ok(None) };
 
         // A charge must not be repeated, so a read first shows that the node can take it.

@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 
 use rustix::process::Signal;
 use support::commands::{apply, must, refused, run_with};
-use support::eventually;
 use support::http_client::HttpClient;
 use support::http_node::Folder;
 use support::sidecar::{LIMIT, Sidecar, service_token};
+use support::{comes_about, eventually};
 
 use super::{apply_policy, await_status, cluster, instance, program};
 
@@ -46,6 +46,41 @@ fn a_sidecar_continues_a_quota_of_the_cluster_and_reports_its_usage() {
 
     eventually("the node has the usage", 2 * LIMIT, || {
         must(node.admin, &["limit", "get", "quota"]).contains("0 of 5 left")
+    });
+}
+
+#[test]
+#[ignore = "ci: slow"]
+fn an_outage_leaves_no_concurrency_slot_taken() {
+    let dir = Folder::new();
+    let node = cluster(&dir, "home", &[]);
+    let (_program, api) = instance(&node, "api", "");
+    let web = Sidecar::start(&node, "web", "--upstream 0=api");
+    let limit = "{name: slots, algorithm: concurrency, rate: 5, period: 1h, scope: cluster}";
+    apply_policy(&node, &api, "RateLimitPolicy", &format!("limits: [{limit}]"));
+
+    let is_left = |slots: u32| {
+        let level = run_with(node.admin, &["limit", "get", "slots"], "").out;
+        level.contains(&format!("{slots} of 5 left"))
+    };
+
+    // A node whose own shard misses a deadline loses the ticket, so such an attempt is repeated.
+    eventually("all slots return", 8 * LIMIT, || {
+        run_with(node.admin, &["limit", "reset", "slots"], "");
+        let mut upload = HttpClient::connect(web.upstream("api"));
+        upload.send("POST /head HTTP/1.1\r\nHost: api\r\nContent-Length: 1\r\n\r\n");
+        if !comes_about(LIMIT, || is_left(4)) {
+            return false;
+        }
+
+        // The node grants this request's slot too late, and misses the upload's release.
+        node.signal(Signal::STOP);
+        admitted(web.upstream("api"), 1);
+        upload.send("x");
+        upload.response();
+        node.signal(Signal::CONT);
+
+        comes_about(LIMIT, || is_left(5))
     });
 }
 

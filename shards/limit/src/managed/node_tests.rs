@@ -267,6 +267,36 @@ fn a_sidecar_decides_what_its_node_does_not() {
 }
 
 #[test]
+fn a_sidecar_releases_a_slot_where_it_is_held() {
+    // A sidecar has one shard.
+    let mut node = Node::new(1, 16, 1);
+    let policies = Policies::default().with_rules(vec![hourly(Concurrency, Scope::Strict, 1)]);
+    node.set_policies(&policies.into(), at(0).mono);
+    node.router.delegate();
+    node.settle(at(0));
+
+    // Returns the outcome, and whether the operation is kept for a later report.
+    let mut run = |operation, response| {
+        node.submit((), b"l:key", operation, at(0));
+        let (to, id, _) = last_request(&node).unwrap();
+        node.receive(to, Message::Response(id, response), at(0));
+
+        (node.take_outcomes()[0].1, last_request(&node) == Some((to, 0, operation)))
+    };
+    let release = |ticket| Operation::Release { cost: 1, ticket };
+    let confirmed = Some(Outcome::unlimited(Quota::default()));
+
+    for response in [confirmed, None, confirmed] {
+        let (taken, _) = run(TAKE, None);
+        assert_eq!(taken.verdict, Verdict::Admit);
+        assert!(!run(release(taken.ticket), response).1);
+    }
+
+    assert!(!run(release(7), confirmed).1);
+    assert!(run(release(7), None).1);
+}
+
+#[test]
 fn a_home_that_has_paused_keeps_no_slot() {
     let [mut caller, mut home] = [1, 2].map(|me| {
         let mut node = Node::with_rule(hourly(Concurrency, Scope::Strict, 2), &[], at(0));

@@ -74,6 +74,30 @@ impl<T: Copy> Coordinator<T> {
         Some(self.store.newest(rule, name, tokens, now).into_iter().map(charge).collect())
     }
 
+    /// Completes the release of a concurrency slot, which is held either here or at a node, depending on
+    /// who decided when it was taken. A release that no node has confirmed is kept for a later report.
+    pub(super) fn settle_delegated_slot(
+        &mut self,
+        name: &[u8],
+        operation: Operation,
+        is_confirmed: bool,
+        now: Now,
+    ) {
+        if !matches!(operation, Operation::Release { .. })
+            || self.strict_concurrency(name).is_none()
+        {
+            return;
+        }
+
+        let before = self.execute(name, Operation::READ, None, now).map(|it| it.remaining);
+        let after = self.execute(name, operation, None, now).map(|it| it.remaining);
+        let was_held_here = after > before;
+
+        if !was_held_here && !is_confirmed {
+            self.send(Peer::Delegate, Message::Request(0, name, operation));
+        }
+    }
+
     /// Reports tokens that this process has granted in place of a node.
     pub(super) fn report_to_delegate(&mut self, name: &[u8], tokens: u32) {
         if tokens > 0 && self.is_delegated_quota(name) {

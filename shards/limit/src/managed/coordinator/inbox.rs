@@ -70,7 +70,12 @@ impl<T: Copy> Coordinator<T> {
     }
 
     fn receive_response(&mut self, from: Peer, id: u64, outcome: Option<Outcome>, now: Now) {
-        match (self.forwarded.take(from, id), outcome, from) {
+        let request = self.forwarded.take(from, id);
+        if let Some(request) = request.as_ref().filter(|_| from == Peer::Delegate) {
+            self.settle_delegated_slot(&request.name, request.operation, outcome.is_some(), now);
+        }
+
+        match (request, outcome, from) {
             (Some(request), Some(outcome), _) => {
                 if from == Peer::Delegate {
                     self.copy_delegated_level(&request.name, request.operation, &outcome, now);

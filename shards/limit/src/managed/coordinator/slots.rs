@@ -54,7 +54,7 @@ impl PendingReleases {
 }
 
 impl<T: Copy> Coordinator<T> {
-    fn strict_concurrency(&self, name: &[u8]) -> Option<&LimitRule> {
+    pub(super) fn strict_concurrency(&self, name: &[u8]) -> Option<&LimitRule> {
         let rule = self.policies.managed(name);
         rule.filter(|it| it.scope == Scope::Strict && it.algorithm == Algorithm::Concurrency)
     }
