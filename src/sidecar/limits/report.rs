@@ -72,7 +72,7 @@ impl Reporter {
     /// Reports each bucket once. Usage that is granted meanwhile may be left for later.
     pub(super) fn report_all(&self, link: &mut LimitLink) -> Result<(), LinkError> {
         while !self.releases.is_empty() {
-            self.releases.send_batch(link)?;
+            self.release_batch(link)?;
         }
 
         let mut cursor = Box::default();
@@ -89,7 +89,7 @@ impl Reporter {
         link: &mut LimitLink,
         cursor: &[u8],
     ) -> Result<Option<Box<[u8]>>, LinkError> {
-        self.releases.send_batch(link)?;
+        self.release_batch(link)?;
 
         let Some(first) = self.unreported.next_after(cursor) else { return Ok(None) };
 
@@ -102,6 +102,14 @@ impl Reporter {
             self.charge(link, &batch)?;
         }
         Ok(Some(batch.into_iter().next_back().map_or(first, |(bucket, _)| bucket)))
+    }
+
+    /// Sends the next releases. A read first shows that the node knows their limit.
+    fn release_batch(&self, link: &mut LimitLink) -> Result<(), LinkError> {
+        let Some(bucket) = self.releases.next_bucket() else { return Ok(()) };
+
+        self.probe(link, &bucket)?;
+        Ok(self.releases.send_batch(link)?)
     }
 
     /// Reads a bucket at the node. A node that has just started may not know a limit yet, so it counts

@@ -1,7 +1,8 @@
 //! Releases the concurrency slots that a node holds for requests that have ended.
 //!
 //! A node misses the releases of an outage. It may also grant slots for a call that has timed out, whose
-//! requests the sidecar has decided by itself. Both would stay taken for the limit's period.
+//! requests the sidecar has decided by itself. Both would stay taken for the limit's period, as
+//! they still do if the process ends during the outage.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -41,6 +42,11 @@ impl Releases {
 
     pub(super) fn is_empty(&self) -> bool {
         self.lock().is_empty()
+    }
+
+    /// The bucket of the release that is sent next.
+    pub(super) fn next_bucket(&self) -> Option<Box<[u8]>> {
+        self.lock().front().map(|call| call.bucket[..].into())
     }
 
     /// Arranges the release of the slots that a node may still grant for `batch`, which has timed out.
@@ -84,7 +90,7 @@ impl Releases {
         drop(releases);
 
         match link.decide(&batch) {
-            // A node that does not know the limit holds none of its slots.
+            // The limit has been deleted, and its slots with it.
             Ok(_) | Err(LightError::Failed(_)) => Ok(()),
             Err(error) => {
                 self.lock().extend(batch);
