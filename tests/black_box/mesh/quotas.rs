@@ -69,7 +69,7 @@ fn an_outage_leaves_no_concurrency_slot_taken() {
         run_with(node.admin, &["limit", "reset", "slots"], "");
         let mut upload = HttpClient::connect(web.upstream("api"));
         upload.send("POST /head HTTP/1.1\r\nHost: api\r\nContent-Length: 1\r\n\r\n");
-        if !comes_about(LIMIT, || is_left(4)) {
+        if !comes_about(LIMIT / 5, || is_left(4)) {
             return false;
         }
 
@@ -80,7 +80,7 @@ fn an_outage_leaves_no_concurrency_slot_taken() {
         upload.response();
         node.signal(Signal::CONT);
 
-        comes_about(LIMIT, || is_left(5))
+        comes_about(LIMIT / 5, || is_left(5))
     });
 }
 

@@ -163,6 +163,7 @@ fn a_failed_snapshot_is_a_problem_until_one_succeeds() {
     assert!(problems(&node).contains(&"snapshot_failed This node".into()));
     assert!(must(node.admin, &["status"]).contains("of its 200 inodes"));
     limit_inodes(1_000);
-    assert_eq!(client.call("SAVE").text(), "OK");
+    // The journal may have found the disk full, too, and tries again a little later.
+    eventually("a snapshot is stored", LIMIT, || !client.call("SAVE").is_error());
     await_problems(&node, &[]);
 }

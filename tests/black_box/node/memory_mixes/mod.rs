@@ -285,11 +285,10 @@ fn expect_equal_copies(mix: &Mix, first: &Container, others: &[Container]) {
     });
 }
 
-/// Fills the first node, kills it, and starts it again.
-fn fill_and_restart(mix: &Mix, first: &mut Container) {
+/// Fills the first node, kills it, and starts it again. Returns the least free memory under load.
+fn fill_and_restart(mix: &Mix, first: &mut Container) -> u64 {
     let least_free = load(mix, first);
     assert_eq!(first.group.kills(), 0, "killed under load");
-    assert!(least_free >= Room::unit_of(mix.mebibytes << 20), "only {least_free} bytes were free");
     let keys = first.call("DBSIZE").int();
 
     first.node.signal(Signal::KILL);
@@ -297,6 +296,8 @@ fn fill_and_restart(mix: &Mix, first: &mut Container) {
     first.node = Node::start_with(first.options.clone());
     assert!(first.call("DBSIZE").int() > 0, "the keys are back");
     println!("{keys} keys, at least {} KiB free", least_free >> 10);
+
+    least_free
 }
 
 /// Starts the first node, and the backend of its routes.
@@ -319,7 +320,8 @@ fn run(mix: &Mix) {
         expect_in_sync(mix, &first, replicas);
     }
 
-    fill_and_restart(mix, &mut first);
+    let least_free = fill_and_restart(mix, &mut first);
+    assert!(least_free >= Room::unit_of(mix.mebibytes << 20), "only {least_free} bytes were free");
 
     let target = Target::new(&first.node, Phase::Full);
     let replicas = thread::scope(|scope| {
