@@ -380,7 +380,7 @@ fn a_full_node_survives_some_mixes_and_restarts() {
     use Consumer::*;
     let mixes = [
         [LargeValues, Replies, Pages, Subscribers],
-        [LargeValues, StalledTcp, Transactions, Snapshots],
+        [LargeValues, StalledTcp, Churn, Snapshots],
         [LongElements, Replies, StalledHttp, Snapshots],
     ];
 
