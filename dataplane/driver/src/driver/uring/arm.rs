@@ -47,10 +47,6 @@ impl Uring {
     }
 
     pub(super) fn arm_receive(&mut self, key: ConnKey) {
-        self.arm_receive_with(key, true);
-    }
-
-    fn arm_receive_with(&mut self, key: ConnKey, allows_multishot: bool) {
         if let Some(conn) = self.conn(key)
             && conn.wanted
             && !conn.closing
@@ -72,7 +68,7 @@ impl Uring {
                 (ReceiveMode::Buffers | ReceiveMode::Notify, Some(max)) => {
                     single(BULK_GROUP, max as usize)
                 }
-                (ReceiveMode::Buffers, None) if allows_multishot => {
+                (ReceiveMode::Buffers, None) => {
                     (ReceiveOp::Multishot, opcode::RecvMulti::new(fd, GROUP).build())
                 }
                 (mode, _) => single(GROUP, mode.max_receive_bytes()),
@@ -98,11 +94,10 @@ impl Uring {
         }
 
         let mut starved = std::mem::take(&mut self.starved);
-        let allows_multishot = !std::mem::take(&mut starved.follows_full_buffer);
         for key in starved.next_batch() {
             let Some(conn) = self.conn(key) else { continue };
             conn.is_retrying = true;
-            self.arm_receive_with(key, allows_multishot);
+            self.arm_receive(key);
         }
         self.starved = starved;
 

@@ -150,7 +150,6 @@ impl Uring {
                     conn.wanted &= conn.max_bulk_bytes.is_none();
                     self.to_rearm.push(key);
                 }
-                self.starved.follows_full_buffer |= len as usize == RECEIVE_BUFFER_BYTES;
                 self.direct.counts.received_buffered += cqe.result() as u64;
             }
             (None, _) => {

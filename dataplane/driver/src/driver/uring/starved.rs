@@ -18,9 +18,6 @@ pub(super) struct StarvedReceives {
     failed_again: Vec<ConnKey>,
     /// Connections that wait for a bulk buffer. In `waiting`, they would hold up short messages.
     bulk: Vec<ConnKey>,
-    /// Whether a receive of the last turn has filled its buffer. Each retry then gets one buffer,
-    /// since a few long bodies would otherwise take them all again, turn after turn.
-    pub(super) follows_full_buffer: bool,
 }
 
 impl StarvedReceives {
@@ -75,7 +72,7 @@ mod tests {
     use super::*;
     use crate::driver::test_support::has_uring;
     use crate::driver::uring::Uring;
-    use crate::driver::{Driver, Event, RECEIVE_BUFFER_BYTES, Wait};
+    use crate::driver::{Driver, Event, Wait};
 
     const BUFFERS: u32 = RECEIVE_BUFFERS as u32;
     const TIME_LIMIT: Duration = Duration::from_secs(60);
@@ -94,42 +91,6 @@ mod tests {
         starved.push(key(2), StarvationKind::Repeated);
         assert!(starved.next_batch().eq([1, 2, BUFFERS, BUFFERS + 1, 0].map(key)));
         assert!(starved.is_empty());
-    }
-
-    #[test]
-    fn a_retry_beside_long_bodies_gets_one_buffer() {
-        if !has_uring() {
-            return;
-        }
-
-        let mut driver = Uring::new().unwrap();
-        let [(key, mut peer), (_, mut neighbour)] = [(); 2].map(|()| {
-            let (socket, peer) = UnixStream::pair().unwrap();
-            (driver.open(OwnedFd::from(socket).into()).unwrap(), peer)
-        });
-        driver.pause(key);
-        while !driver.conn(key).unwrap().may_read_directly() {
-            driver.turn(Wait::Poll, &mut Vec::new()).unwrap();
-        }
-
-        let next_events = |driver: &mut Uring| {
-            let mut events = Vec::new();
-            while events.is_empty() {
-                driver.turn(Wait::AtMost(TIME_LIMIT.as_nanos() as u64), &mut events).unwrap();
-            }
-            events
-        };
-        peer.write_all(&[0; 3 * RECEIVE_BUFFER_BYTES]).unwrap();
-        neighbour.write_all(&[0; RECEIVE_BUFFER_BYTES]).unwrap();
-        next_events(&mut driver);
-
-        driver.conn(key).unwrap().wanted = true;
-        driver.starved.push(key, StarvationKind::First);
-
-        let retry = next_events(&mut driver);
-        assert!(matches!(retry[..], [Event::Received(of, _)] if of == key), "{retry:?}");
-        let rest = next_events(&mut driver);
-        assert!(matches!(rest[0], Event::Received(of, _) if of == key), "{rest:?}");
     }
 
     #[test]
