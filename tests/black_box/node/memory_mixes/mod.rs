@@ -375,7 +375,7 @@ fn no_mix_of_consumers_kills_the_node() {
 
 /// These mixes have one shard and no replica, so that a busy machine does not decide their outcome.
 #[test]
-#[ignore = "ci: needs root"]
+#[ignore = "all: needs root"]
 fn a_full_node_survives_some_mixes_and_restarts() {
     use Consumer::*;
     let mixes = [
