@@ -383,6 +383,9 @@ fn rules_with_parentheses_never_give_a_file_that_does_not_load() {
     let mut server = Server::corelane(&dir, &["--aclfile", "users.acl"]);
     assert_eq!(server.client.command(&user[..6]), Value::ok());
     server.run(&["ACL SAVE", "ACL LOAD"]);
+    eventually("the load is audited", LIMIT, || {
+        fs::read_to_string(dir.path("log")).is_ok_and(|log| log.contains("ACL LOAD user="))
+    });
     let saved = fs::read(&file).expect("the file");
     assert_eq!(server.client.command(&user), Value::ok());
     assert!(server.client.call("ACL SAVE").text().contains("has no quotes, which user 'app'"));

@@ -14,5 +14,6 @@ mod namespaces;
 mod procedures;
 mod proxy_only;
 pub(crate) mod recovery;
+pub(crate) mod trust_boundaries;
 mod voters;
 pub(crate) mod workload_certificates;

@@ -12,6 +12,7 @@ use support::{Node, eventually, tools};
 
 use super::{await_status, instance, try_get};
 use crate::control::control_plane::{settled, start, token};
+use crate::control::trust_boundaries::call_peer_port;
 
 /// Creates a directory for `--workload-ca`, with an RSA intermediate under `root`.
 fn intermediate(root: &Authority, name: &str) -> String {
@@ -52,18 +53,31 @@ fn await_external_root(node: &Node) {
     });
 }
 
+/// Checks that the peer port of `join` rejects a certificate of `root` that names a node.
+#[track_caller]
+fn assert_no_node_under(root: &Authority, join: &str) {
+    let (_, peer_port) = join.split_once('@').expect("an address");
+    let anonymous = call_peer_port(&["node", peer_port]);
+    assert!(anonymous.contains("only members of the cluster"), "{anonymous}");
+
+    let files = root.issue_uri("node", "spiffe://corelane/node/1");
+    let [certificate, key] = [files.certificate, files.key].map(|it| it.display().to_string());
+    assert_eq!(call_peer_port(&["node", peer_port, &certificate, &key]), "closed\n");
+}
+
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "ci: slow, needs Python"]
 fn an_external_ca_signs_and_its_intermediate_is_replaced_at_once() {
     let dir = Folder::new();
     let node = start(&dir, "home", &[]);
-    must(node.admin, &["cluster", "token"]);
+    let join = token(&node);
     let root = Authority::new();
 
     let first = intermediate(&root, "first");
     must(node.admin, &["cluster", "rotate", "--workload-ca", &first]);
     await_external_root(&node);
     assert!(verified_issuer(&node, &root).contains("first"));
+    assert_no_node_under(&root, &join);
 
     let _api = instance(&node, "api", "");
     let web = Sidecar::start(&node, "web", "--upstream 0=api");

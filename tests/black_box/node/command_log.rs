@@ -1,8 +1,15 @@
 //! The log of commands that flush keys, or change users or settings.
 
+use std::fs::File;
+use std::io::{ErrorKind, Read};
 use std::net::Shutdown;
+use std::process::Command;
 use std::time::Duration;
 
+use rustix::fs::{CWD, FileType, Mode, OFlags};
+use support::daemon::Daemon;
+use support::http_node::Folder;
+use support::node::{binary, shards};
 use support::peer::free_address;
 use support::{Client, Node, Options, eventually};
 
@@ -74,5 +81,45 @@ fn each_command_is_logged_once_with_its_user_and_without_secrets() {
     for (line, (command, user)) in lines.iter().zip(expected) {
         assert!(line.contains(command) && line.contains(user), "{command} of {user}: {lines:#?}");
     }
+    assert!(lines[0].contains(&admin.stream.local_addr().unwrap().to_string()), "{}", lines[0]);
     assert!(!node.output().contains("hunter2"));
+}
+
+#[test]
+#[ignore = "ci: slow"]
+fn no_command_waits_for_a_stalled_log_and_its_dropped_lines_are_counted() {
+    /// Several times the lines that the pipe and the node's queues hold.
+    const COMMANDS: usize = 10_000;
+    const COMMAND: &str = "ACL DELUSER nobody";
+
+    let dir = Folder::new();
+    let pipe = dir.path("log");
+    rustix::fs::mknodat(CWD, &pipe, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).expect("a pipe");
+    let reader =
+        rustix::fs::open(&pipe, OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty());
+    let mut reader = File::from(reader.expect("its reader"));
+
+    let address = free_address();
+    let flags =
+        "--admin off --http off --cluster off --durability none --log-level warn,audit=info";
+    let mut command = Command::new(binary());
+    command.args(["serve", "--resp", &address.to_string(), "--shards", &shards()]);
+    let _node = Daemon::start(command.args(flags.split(' ')), pipe, &[address]);
+
+    let mut client = Client::connect(address);
+    eventually("the node serves", LIMIT, || !client.call(COMMAND).is_error());
+    for _ in 0..COMMANDS / 100 {
+        client.send(format!("{COMMAND}\r\n").repeat(100).as_bytes());
+        assert!(client.replies(100).iter().all(|reply| !reply.is_error()));
+    }
+
+    let mut log = Vec::new();
+    eventually("the log has commands, and counts the dropped ones", LIMIT, || {
+        client.call(COMMAND);
+        let end = reader.read_to_end(&mut log).expect_err("the pipe stays open");
+        assert_eq!(end.kind(), ErrorKind::WouldBlock);
+
+        let text = String::from_utf8_lossy(&log);
+        text.contains(COMMAND) && text.contains("log lines were dropped")
+    });
 }

@@ -9,8 +9,9 @@ use rustix::process::Signal;
 use support::commands::{must, run_with};
 use support::http_node::Folder;
 use support::node::binary;
-use support::{Node, Options, eventually, tools};
+use support::{Client, Node, Options, eventually, tools};
 
+use super::replica_reads::direct;
 use super::{Cluster, SOON, apply_until, call, gauge, isolated, keyspace, try_call};
 use crate::control::control_plane::{start, status, token};
 
@@ -159,5 +160,31 @@ except OSError:
         let mut unknown = TcpStream::connect(&peer).expect("the peer port");
         unknown.write_all(b"CL\xff\x01").expect("a preface");
         assert_eq!(unknown.read(&mut [0]).unwrap_or(0), 0, "a link of an unknown kind is closed");
+    });
+}
+
+#[test]
+#[ignore = "ci: needs root"]
+fn replicas_adopt_a_new_password_of_the_primary() {
+    isolated(|| {
+        let cluster = Cluster::start(|n, it| it.arg("--resp-direct").arg(direct(n).to_string()));
+        cluster.replicate("");
+
+        // These ports relay nothing, so each node checks the password by itself.
+        let needs_password = |n| {
+            let mut client = Client::connect(direct(n));
+            let _ = client.stream.write_all(b"GET a\r\n");
+            let reply = client.try_reply().ok().flatten();
+
+            reply.is_some_and(|reply| reply.is_error() && reply.text().starts_with("NOAUTH"))
+                && try_call(direct(n), "AUTH changed").is_some()
+        };
+        assert!(!(0..3).any(needs_password));
+
+        // Only the primary accepts the command.
+        eventually("all nodes need the password", SOON, || {
+            (0..3).for_each(|n| _ = try_call(direct(n), "CONFIG SET requirepass changed"));
+            (0..3).all(needs_password)
+        });
     });
 }
