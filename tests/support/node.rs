@@ -28,6 +28,8 @@ pub struct Options {
     pub ulimit: Option<String>,
     /// Directory of the cgroup in which the node starts.
     pub cgroup: Option<PathBuf>,
+    /// The node's `oom_score_adj`, which Kubernetes raises for most pods.
+    pub oom_score: Option<u16>,
     /// CPU list for `taskset`. If set, the node chooses its own shard count.
     pub cores: Option<String>,
     /// Installs a seccomp filter that fails the io_uring system calls with EPERM.
@@ -405,6 +407,16 @@ fn spawn(options: &Options, dir: &Path) -> io::Result<Child> {
     if let Some(group) = &options.cgroup {
         let mut shell = Command::new("sh");
         shell.args(["-c", "echo 0 > \"$0/cgroup.procs\" && exec \"$@\""]).arg(group);
+        shell.arg(command.get_program()).args(command.get_args());
+        command = shell;
+    }
+    if let Some(score) = options.oom_score {
+        let mut shell = Command::new("sh");
+        shell.args([
+            "-c",
+            &format!("echo {score} > /proc/self/oom_score_adj && exec \"$@\""),
+            "sh",
+        ]);
         shell.arg(command.get_program()).args(command.get_args());
         command = shell;
     }

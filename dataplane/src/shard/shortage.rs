@@ -77,6 +77,8 @@ fn connections(node: &[Arc<ShardHandle>], system: Owner) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use shards::room::Room;
+
     use super::*;
 
     #[test]
@@ -98,5 +100,17 @@ mod tests {
         assert_eq!(refused(Supply::Scarce), [false; 3]);
         assert_eq!(refused(Supply::Last), [false, true, false]);
         assert_eq!(refused(Supply::Reserved), [true; 3]);
+    }
+
+    #[test]
+    fn a_node_without_memory_refuses_http_and_tcp_clients_but_lets_keys_be_deleted() {
+        let node: [Arc<ShardHandle>; 1] = Default::default();
+        let full =
+            || Some(Room { free: 0, unit: 2 << 20, has_mostly_keys: true, kept_for_copies: 0 });
+
+        let check_all = || SYSTEMS.map(|system| check(&node, system, Supply::Ample, true));
+        let shortages = room::with_source(full, check_all);
+
+        assert_eq!(shortages, [None, Some(Shortage::Memory), Some(Shortage::Memory)]);
     }
 }

@@ -131,5 +131,6 @@ mod tests {
         assert_eq!(mebibytes(Some(8_192)), [2_048, 256, 256, 32]);
         assert_eq!(mebibytes(Some(256)), [64, 32, 32, 8]);
         assert_eq!(MemoryBudgets::within(Some(256 << 20)).tasks, Some(32 << 20));
+        assert_eq!(MemoryBudgets::within(Some(256 << 20)).static_files, Some(16 << 20));
     }
 }

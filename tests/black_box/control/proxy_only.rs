@@ -10,6 +10,7 @@ use support::machines::Machines;
 use support::{Node, Options, eventually, http};
 
 use super::control_plane::{SOON, in_role, settled, start, status, token};
+use crate::cache::replication::try_call;
 
 fn keyspace(replicas: usize) -> String {
     format!(
@@ -58,6 +59,11 @@ fn a_proxy_only_node_gets_no_vote_and_no_keys_until_it_is_removed() {
         let status = status(&first);
         let has_keys = |n: usize| status["nodes"][n]["cache"]["inSync"] == true;
         [0, 2, 3].into_iter().all(has_keys) && status["nodes"][1]["cache"]["role"] == "spare"
+    });
+
+    eventually("it relays Redis clients", SOON, || try_call(proxy.resp, "SET cart 1").is_some());
+    eventually("the full members have the key", SOON, || {
+        try_call(first.resp, "EXISTS cart").is_some_and(|count| count.int() == 1)
     });
 
     eventually("it is removed", SOON, || {

@@ -1,10 +1,10 @@
 //! Jobs that exhaust a resource do not harm the node's other systems.
 
 use support::commands::{apply, must, run_with};
-use support::eventually;
 use support::http_node::Folder;
 use support::resp::Value;
 use support::small_disk::SmallDisk;
+use support::{Node, Options, eventually};
 
 use super::cluster::{SOON, command, start, states};
 
@@ -21,6 +21,17 @@ fn commands_are_killed_before_their_node() {
 
     eventually("the command has the score", SOON, || states(&node, "resize") == ["Succeeded"]);
     assert_eq!(node_score().expect("a score"), before);
+}
+
+#[test]
+fn status_warns_if_the_kernel_may_kill_the_node_for_a_command() {
+    let dir = Folder::new();
+    let options = Options { oom_score: Some(1_000), ..Options::default() }.arg("--worker");
+    let node = Node::start_with(options.arg("--data-dir").arg(dir.path("a").display().to_string()));
+
+    eventually("status has the warning", SOON, || {
+        run_with(node.admin, &["status"], "").out.contains("shared_fate")
+    });
 }
 
 #[test]

@@ -140,3 +140,29 @@ impl MemberLimits {
         Err(TaskError::MemberOutOfMemory { node, used })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_member_with_the_least_memory_limits_the_tasks_until_it_falls_silent() {
+        let job = JobName::from("mail");
+        let used = Usage { tasks: 0, bytes: 900 };
+        let added = |bytes| Usage { tasks: 0, bytes };
+        let small = WorkerId(2);
+
+        let in_an_hour = Instant::now() + Duration::from_secs(3_600);
+        let mut limits = MemberLimits::default();
+        limits.0.extend([(WorkerId(1), (5_000, in_an_hour)), (small, (1_000, in_an_hour))]);
+
+        assert_eq!(limits.admit(used, added(100), &job), Ok(()));
+        assert_eq!(
+            limits.admit(used, added(101), &job),
+            Err(TaskError::MemberOutOfMemory { node: small, used })
+        );
+
+        limits.0.insert(small, (1_000, Instant::now() - LIMIT_LIFETIME));
+        assert_eq!(limits.admit(used, added(101), &job), Ok(()));
+    }
+}

@@ -54,6 +54,8 @@ pub(super) struct Process {
     pub(super) is_proxied: bool,
     /// Whether a client's command is running, so that no drain ends.
     pub(super) has_slow_command: bool,
+    /// What the node's memory has left; `None` while that is ample.
+    pub(super) room: Option<crate::NodeRoom>,
     /// Number of executed commands whose clients were disconnected without a reply.
     pub(super) dropped_replies: usize,
     store: Store,
@@ -99,6 +101,7 @@ impl Process {
             reads: Reads::default(),
             is_proxied: false,
             has_slow_command: false,
+            room: None,
             dropped_replies: 0,
             store: Store::new(StoreConfig { databases: 1, seed, stats: Default::default() }),
             mode: None,
@@ -292,6 +295,7 @@ impl Process {
             disk: self.disk_latency,
             domain: self.domain,
             slots: reached.map(|(plan, _)| plan),
+            room: self.room,
             is_clean: true,
             has_waiting_reads: self.reads.has_waiters(),
             successor: self.successor,

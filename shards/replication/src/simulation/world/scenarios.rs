@@ -334,3 +334,18 @@ fn trusting_a_restored_node_is_noticed() {
     };
     assert!((0..50).any(is_noticed));
 }
+
+#[test]
+fn the_roomiest_replica_that_is_in_sync_bounds_the_keys() {
+    let mut world = World::formed(2, Acknowledge::Replicas, 3);
+    let bound = |world: &World| world.machines[0].process.as_ref()?.replicator.roomiest_replica();
+
+    for (node, key_ceiling) in [(0, 9_000), (1, 1_000), (2, 2_000)] {
+        let process = world.machines[node].process.as_mut().unwrap();
+        process.room = Some(crate::NodeRoom { key_ceiling, free: 1 << 30 });
+    }
+    world.run_until(false, |world| bound(world) == Some(2_000));
+
+    world.crash_for_good(2);
+    world.run_until(false, |world| bound(world) == Some(1_000));
+}
