@@ -235,6 +235,11 @@ impl Session {
                 }
             },
             Method::ConstantRates => {
+                if !self.options.precision.arguments().is_empty() || self.options.backend_core != 0
+                {
+                    note("--within and --backend-core do not apply to constant rates");
+                }
+
                 let Self { load_core, interrupt, .. } = self;
                 match ConstantRates::measure(&comparison, labels, *load_core, interrupt, &mut note)
                 {
