@@ -337,7 +337,7 @@ pub(crate) struct ServeOptions {
     /// process after an upgrade, if that is longer than --drain-timeout. Maximum: 7d.
     #[arg(long, help_heading = CPU, value_name = "DURATION", value_parser = stream_seconds)]
     pub(crate) keep_streams: Option<u32>,
-    /// Microseconds for which an idle shard polls for work before it sleeps.
+    /// Microseconds for which an idle shard polls for work before it sleeps. Maximum: 1000.
     #[arg(long, help_heading = CPU, value_name = "US", default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=1000))]
     pub(crate) spin: u32,
     #[command(flatten)]

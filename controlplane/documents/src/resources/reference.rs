@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use super::explain::needed;
+use super::formats;
 use super::kinds::KINDS;
 use super::schema::{Field, FieldType, Kind};
 
@@ -79,6 +80,12 @@ fn is_on_filter_page(parent: &str, field: &Field) -> bool {
 fn rows(page: &mut String, parent: &str, fields: &[Field]) {
     for field in fields.iter().filter(is_there) {
         let (path, field_type) = (format!("{parent}{}", field.name), field.field_type);
+        // The row of `spec` would only repeat the example above the table.
+        if path == "spec" && !field_type.fields().is_empty() {
+            rows(page, "spec.", field_type.fields());
+            continue;
+        }
+
         let is_linked = is_on_filter_page(parent, field);
         let expected = match field_type {
             _ if is_linked => " See [HTTPFilter](httpfilter.md#fields).".to_owned(),
@@ -98,7 +105,7 @@ fn rows(page: &mut String, parent: &str, fields: &[Field]) {
                 let words: Vec<_> = supported.iter().map(|word| format!("`{word}`")).collect();
                 format!(" One of {}.", words.join(", "))
             }
-            _ => format!(" {}.", capital(&field_type.expected())),
+            _ => format!(" {}.", capital(&link_common_formats(field_type.expected()))),
         };
         let description = format!("{}{expected}", field.description).replace('|', "\\|");
         let _ = writeln!(
@@ -134,6 +141,25 @@ fn unsupported(missing: &mut Vec<String>, parent: &str, fields: &[Field]) {
             field_type => unsupported(missing, &within(&path, &field_type), field_type.fields()),
         }
     }
+}
+
+/// Replaces the rules of the formats that most kinds use with a link to their one description.
+fn link_common_formats(mut expected: String) -> String {
+    // The rule of a header value begins with that of a text, so it comes first.
+    let common = [
+        (&formats::NAME, "name"),
+        (&formats::SECTION, "name"),
+        (&formats::DURATION, "duration"),
+        (&formats::HEADER, "header name"),
+        (&formats::HEADER_VALUE, "header value"),
+        (&formats::ANY, "text"),
+    ];
+
+    for (format, name) in common {
+        let link = format!("a [{name}](../configuration.md#formats)");
+        expected = expected.replace(format.expect, &link);
+    }
+    expected
 }
 
 fn capital(text: &str) -> String {
