@@ -9,7 +9,7 @@ use std::time::Duration;
 use rustix::fs::{CWD, FileType, Mode, OFlags};
 use support::daemon::Daemon;
 use support::http_node::Folder;
-use support::node::{binary, shards};
+use support::node::binary;
 use support::peer::free_address;
 use support::{Client, Node, Options, eventually};
 
@@ -103,7 +103,7 @@ fn no_command_waits_for_a_stalled_log_and_its_dropped_lines_are_counted() {
     let flags =
         "--admin off --http off --cluster off --durability none --log-level warn,audit=info";
     let mut command = Command::new(binary());
-    command.args(["serve", "--resp", &address.to_string(), "--shards", &shards()]);
+    command.args(["serve", "--resp", &address.to_string(), "--shards", "1"]);
     let _node = Daemon::start(command.args(flags.split(' ')), pipe, &[address]);
 
     let mut client = Client::connect(address);
