@@ -23,7 +23,13 @@ use node::observe::log_options::LogFormat;
 use node::observe::logging;
 use node::{serve, signals};
 
+#[cfg(debug_assertions)]
+#[global_allocator]
+static ALLOCATOR: driver::audit::AuditedAllocator = driver::audit::AuditedAllocator;
+
 fn main() -> ExitCode {
+    #[cfg(debug_assertions)]
+    driver::audit::enable_if_requested();
     node::config::lua_syntax::install();
 
     let ended = match args::read() {

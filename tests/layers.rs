@@ -168,21 +168,21 @@ const ALLOWED: [(&str, &[&str]); 33] = [
 // its own layer and earlier ones.
 
 const STORE: &[&str] = &[
-    "config_text counter fault glob heap lock_table notify number pace pause server_mode simd",
+    "config_text counter fault glob heap lock_table notify number pace pages pause server_mode simd",
     "culprit latency tap",
     "stats",
     "fetch_leases journal json persistence rdb sketch snapshot store watch",
 ];
 
 const SHARDS: &[&str] = &[
-    "ids link pairing partition quota replica_map rng slot slot_map stripes swar time timer_wheel",
+    "audit ids link pairing partition quota replica_map rng slot slot_map stripes swar time timer_wheel",
     "memory_budget reply test_allocator",
     "pubsub reply_queue",
     "acl blocking change_table command effects multi_shard reply_transit script session settings slot_routing slow_log tracking",
 ];
 
 const DRIVER: &[&str] = &[
-    "thread_scheduling",
+    "audit thread_scheduling",
     "conn driver net telemetry tls trim worker_thread",
     "listener offload peer quic",
     "clients registry",

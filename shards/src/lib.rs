@@ -24,6 +24,6 @@ mod test_allocator;
 pub mod tracking;
 
 pub use base::{
-    ids, link, pairing, partition, quota, replica_map, rng, room, slot, slot_map, stripes, swar,
-    time, timer_wheel,
+    audit, ids, link, pairing, partition, quota, replica_map, rng, room, slot, slot_map, stripes,
+    swar, time, timer_wheel,
 };

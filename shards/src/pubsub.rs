@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
+use base::room::Reservation;
 use store::glob;
 use store::pace;
 use store::{Blob, Value};
@@ -75,6 +76,8 @@ pub struct Publication {
     /// For a keyspace notification, the shard that owns the key. Where each shard has its own Redis
     /// Cluster port, only clients of that shard's port get the notification. `None` reaches all ports.
     pub key_owner: Option<ShardId>,
+    /// The room for the copies that the subscribers' shards make of a long message.
+    pub reservation: Option<Arc<Reservation>>,
 }
 
 type Audience = BTreeMap<Box<[u8]>, BTreeSet<Subscriber>>;
@@ -303,6 +306,7 @@ mod tests {
             is_key_event: false,
             is_direct: true,
             key_owner: None,
+            reservation: None,
         }
     }
 

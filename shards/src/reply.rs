@@ -487,19 +487,29 @@ impl Reply {
     }
 
     /// Appends the replies of `other`.
-    pub fn append(&mut self, other: Reply) {
+    pub fn append(&mut self, mut other: Reply) {
         if self.bytes.capacity() == 0 && self.blobs.is_empty() {
             (self.bytes, self.blobs) = (other.bytes, other.blobs);
             return;
         }
+        self.take_from(&mut other);
+    }
+
+    /// Moves the replies of `other` here. It keeps its capacity.
+    #[inline]
+    pub(crate) fn take_from(&mut self, other: &mut Reply) {
         let offset = self.bytes.len();
-        pace::extend(&mut self.bytes, &other.bytes);
-        self.blobs.extend(other.blobs.into_iter().map(|(at, blob)| (at + offset, blob)));
+
+        pace::transfer(&mut self.bytes, &mut other.bytes);
+        other.bytes.clear();
+        if !other.blobs.is_empty() {
+            self.blobs.extend(other.blobs.drain(..).map(|(at, blob)| (at + offset, blob)));
+        }
     }
 }
 
 /// Maximum size of a RESP line that holds a number: the type byte, the digits and CRLF.
-const MAX_NUMBER_BYTES: usize = 23;
+pub(crate) const MAX_NUMBER_BYTES: usize = 23;
 
 /// Writes a RESP line into `text`: the type byte `kind`, the number `n` and CRLF. Returns its
 /// length.

@@ -49,15 +49,15 @@ impl Seq {
 /// An encoded reply from another shard or from a command that completed later.
 #[derive(Debug, Default)]
 pub struct EncodedReply<'a> {
-    /// The encoded reply, without the bytes of large values.
-    pub bytes: &'a [u8],
+    /// The encoded reply, without the bytes of large values. They are [moved](pace::transfer).
+    pub bytes: &'a mut [u8],
     /// Large values that are referenced instead of copied, each with the offset in `bytes` at which
     /// it is inserted, in ascending order.
     pub blobs: Vec<(usize, Blob)>,
 }
 
-impl<'a> From<&'a [u8]> for EncodedReply<'a> {
-    fn from(bytes: &'a [u8]) -> Self {
+impl<'a> From<&'a mut [u8]> for EncodedReply<'a> {
+    fn from(bytes: &'a mut [u8]) -> Self {
         Self { bytes, blobs: Vec::new() }
     }
 }
@@ -247,7 +247,7 @@ impl EncodedReplies {
 
     fn move_some(&mut self, n: Extent, ready: &mut Reply) {
         let blobs = self.reply.blobs.drain(..n.blobs).map(|(at, blob)| (at - self.moved, blob));
-        splice(ready, &self.reply.bytes[self.moved..self.moved + n.bytes], blobs);
+        splice(ready, &mut self.reply.bytes[self.moved..self.moved + n.bytes], blobs);
         self.moved += n.bytes;
         self.last_cut.blobs -= n.blobs;
         if self.moved >= COMPACT_FROM && self.moved * 2 >= self.reply.bytes.len() {
@@ -262,7 +262,7 @@ impl EncodedReplies {
     fn move_all(&mut self, ready: &mut Reply) {
         self.agree_on_protocol(ready);
         let blobs = self.reply.blobs.drain(..).map(|(at, blob)| (at - self.moved, blob));
-        splice(ready, &self.reply.bytes[self.moved..], blobs);
+        splice(ready, &mut self.reply.bytes[self.moved..], blobs);
         self.reply.bytes.clear();
         (self.moved, self.last_cut) = (0, Extent::default());
     }
@@ -296,13 +296,13 @@ impl EarlyReplies {
         self.live += len;
         // An empty reply gets offset 0, which stays in bounds after compaction.
         let at = if len > 0 { self.bytes.len() } else { 0 };
-        pace::extend(&mut self.bytes, part.bytes);
+        pace::transfer(&mut self.bytes, part.bytes);
         EarlyReply { at, len, blobs: part.blobs }
     }
 
     fn take(&mut self, early: EarlyReply, ready: &mut Reply) {
-        let part =
-            EncodedReply { bytes: &self.bytes[early.at..early.at + early.len], blobs: early.blobs };
+        let bytes = &mut self.bytes[early.at..early.at + early.len];
+        let part = EncodedReply { bytes, blobs: early.blobs };
         self.pending -= part.len();
         self.live -= early.len;
         splice(ready, part.bytes, part.blobs);
@@ -328,8 +328,8 @@ impl EarlyReplies {
 
 /// Appends an encoded reply, with the large values that it references, to the client's output
 /// `ready`.
-fn splice(ready: &mut Reply, bytes: &[u8], blobs: impl IntoIterator<Item = (usize, Blob)>) {
+fn splice(ready: &mut Reply, bytes: &mut [u8], blobs: impl IntoIterator<Item = (usize, Blob)>) {
     let offset = ready.bytes.len();
-    pace::extend(&mut ready.bytes, bytes);
+    pace::transfer(&mut ready.bytes, bytes);
     ready.blobs.extend(blobs.into_iter().map(|(at, blob)| (at + offset, blob)));
 }

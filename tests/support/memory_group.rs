@@ -37,6 +37,16 @@ impl MemoryGroup {
         group
     }
 
+    /// Raises the limit to `mebibytes`.
+    pub fn raise_limit(&self, mebibytes: u64) {
+        let limit = (mebibytes << 20).to_string();
+
+        // In version 1, the limit that includes swap must never be the lower one.
+        for file in ["memory.max", "memory.memsw.limit_in_bytes", "memory.limit_in_bytes"] {
+            self.set_if_present(file, &limit);
+        }
+    }
+
     /// Makes a node start in this group.
     pub fn confine(&self, options: Options) -> Options {
         Options { cgroup: Some(self.dir.clone()), ..options }

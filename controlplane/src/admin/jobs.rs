@@ -5,8 +5,10 @@ use std::sync::Arc;
 use axum::body::Bytes;
 use axum::extract::rejection::BytesRejection;
 use axum::extract::{DefaultBodyLimit, FromRequestParts, Query, RawQuery, State};
+use axum::handler::Handler;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, header};
+use axum::middleware::from_fn;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Extension, Router};
@@ -19,6 +21,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::routes::{Parameter, Routes};
+use super::task_body::ask_for_room;
 use super::{Role, Visitor};
 use crate::api::AdminToken;
 use crate::service::ControlPlane;
@@ -85,6 +88,8 @@ struct Api {
 
 /// Builds the job routes. Without a token, all writes are rejected.
 pub fn router(jobs: &JobService, token: Option<AdminToken>) -> Router {
+    let write = write.layer(from_fn(ask_for_room));
+
     Router::new()
         .route(JOBS, get(list).post(write).layer(DefaultBodyLimit::max(MAX_TASK_REQUEST_BYTES)))
         .route(RUNS, get(runs))
@@ -393,7 +398,7 @@ pub(super) fn answered(response: Result<impl Serialize, JobError>) -> Response {
     }
 }
 
-fn rejection(status: StatusCode, message: String) -> Response {
+pub(super) fn rejection(status: StatusCode, message: String) -> Response {
     (status, json(&JobRejection { message })).into_response()
 }
 

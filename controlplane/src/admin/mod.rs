@@ -27,6 +27,7 @@ mod rejection_log;
 mod routes;
 mod secure;
 pub mod task_backup;
+mod task_body;
 mod tasks;
 
 use std::io;

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use axum::body::Bytes;
 use axum::extract::rejection::{BytesRejection, QueryRejection};
 use axum::extract::{DefaultBodyLimit, Path, Query, RawQuery, State};
+use axum::handler::Handler;
 use axum::http::{HeaderMap, Method, StatusCode};
+use axum::middleware::from_fn;
 use axum::response::Response;
 use axum::routing::get;
 use axum::{Extension, Router};
@@ -22,6 +24,7 @@ use super::jobs::{
     require_level,
 };
 use super::routes::Routes;
+use super::task_body::ask_for_room;
 use super::{Role, Visitor};
 use crate::service::ControlPlane;
 
@@ -47,6 +50,8 @@ struct TaskPath {
 
 pub(super) fn router(jobs: JobQueries) -> Router {
     let limit = DefaultBodyLimit::max(MAX_TASK_REQUEST_BYTES);
+    let create = create.layer(from_fn(ask_for_room));
+
     Router::new()
         .route(TASKS, get(list).post(create).layer(limit))
         .route(TASK, get(one_task).post(one_task).delete(one_task))

@@ -2,6 +2,8 @@
 //!
 //! Start with [`Driver`]. This crate knows the protocols only by name, as an [`Owner`] or a [`Service`].
 
+#[cfg(debug_assertions)]
+pub mod audit;
 mod clients;
 pub mod conn;
 mod driver;

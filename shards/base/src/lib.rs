@@ -2,6 +2,7 @@
 //!
 //! No I/O, thread or clock of its own. An edit here recompiles every other crate, so keep it small.
 
+pub mod audit;
 pub mod durability;
 pub mod file;
 pub mod ids;

@@ -7,6 +7,8 @@ use std::cell::Cell;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
+use crate::audit;
+
 /// Growth after which a consumer asks again. Less than this needs no question.
 pub const STEP_BYTES: usize = 64 << 10;
 /// Free memory that a node cannot use up between two samples of its memory thread.
@@ -16,12 +18,18 @@ const MIN_UNIT_BYTES: u64 = 2 << 20;
 const MAX_UNIT_BYTES: u64 = 800 << 20;
 /// More than any node has, and so little that the sum of all claims cannot overflow.
 const MAX_CLAIM_BYTES: usize = 1 << 48;
+/// Size from which a grant or a claim can endanger the last unit.
+const LARGE_BYTES: usize = MIN_UNIT_BYTES as usize / 4;
+/// A large grant of more than the room divided by this needs a new reading. The shards may have used a
+/// part of the room since the last one.
+const STALE_ROOM_DIVISOR: usize = 4;
 
 /// Measures the node's memory. `None` if nothing limits it.
 pub type Source = fn() -> Option<Room>;
 
 static SOURCE: OnceLock<Source> = OnceLock::new();
-/// The sum of the [`claim`]s of all threads.
+static REFRESH: OnceLock<fn()> = OnceLock::new();
+/// The sum of the [`claim`]s of all threads, and of all [`Reservation`]s.
 static CLAIMED: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
@@ -92,20 +100,25 @@ impl Room {
     }
 }
 
-/// Installs the source of the whole process. Later calls have no effect.
-pub fn set_source(source: Source) {
+/// Installs the source of the whole process. After `refresh`, it must not return an earlier reading.
+/// Later calls have no effect.
+pub fn set_source(source: Source, refresh: fn()) {
     let _ = SOURCE.set(source);
+    let _ = REFRESH.set(refresh);
 }
 
 /// Runs `work` with a source for this thread alone, so that a test can cause a shortage.
 pub fn with_source<T>(source: Source, work: impl FnOnce() -> T) -> T {
     let outer = OWN_SOURCE.replace(Some(source));
+    let has_outer_claim = OWN_CLAIM.get() > 0;
     CREDIT.set(0);
 
-    let result = work();
+    let result = audit::exempt(work);
 
     OWN_SOURCE.set(outer);
-    release();
+    if !has_outer_claim {
+        release();
+    }
     result
 }
 
@@ -144,19 +157,44 @@ pub fn left(need: Need) -> usize {
     if matches!(need, Need::Connection | Need::Relay) {
         return left;
     }
-    // The tests of other crates run side by side, each with a memory of its own.
-    if OWN_SOURCE.get().is_some() && !cfg!(test) {
-        return left;
-    }
 
     // Nor can a claim take the reserve, on which a script that has written relies.
-    let claimed = CLAIMED.load(SeqCst).saturating_sub(OWN_CLAIM.get());
-    left.saturating_sub(claimed).max(left.min(reserve as usize))
+    left.saturating_sub(claimed_elsewhere()).max(left.min(reserve as usize))
+}
+
+/// The claims of other threads, and all reservations.
+pub(crate) fn claimed_elsewhere() -> usize {
+    // The tests of other crates run side by side, each with a memory of its own.
+    if OWN_SOURCE.get().is_some() && !cfg!(test) {
+        return 0;
+    }
+
+    CLAIMED.load(SeqCst).saturating_sub(OWN_CLAIM.get())
 }
 
 /// Whether there is room for `bytes` more.
 pub fn has(need: Need, bytes: usize) -> bool {
-    left(need) > bytes
+    let mut left_bytes = left(need);
+    if bytes >= LARGE_BYTES
+        && (left_bytes / STALE_ROOM_DIVISOR..left_bytes).contains(&bytes)
+        && let Some(refresh) = REFRESH.get()
+    {
+        refresh();
+        left_bytes = left(need);
+    }
+
+    if left_bytes > bytes {
+        audit::granted(bytes);
+    }
+    left_bytes > bytes
+}
+
+/// Whether small writes, which never claim, would take room that has been granted elsewhere.
+#[inline]
+pub fn is_all_claimed() -> bool {
+    CLAIMED.load(SeqCst) >= LARGE_BYTES
+        && claimed_elsewhere() >= LARGE_BYTES
+        && left(Need::Work) == 0
 }
 
 /// Whether memory that only saves time should be given up.
@@ -172,12 +210,14 @@ pub fn is_long_queue(bytes: u64) -> bool {
 }
 
 /// Whether work in progress may grow by `bytes`. It asks once for each [`STEP_BYTES`], so a loop can
-/// call it for each element.
+/// call it for each element. More than a step is [claimed](raise_claim).
 #[inline]
 pub fn take(bytes: usize) -> bool {
     #[cold]
     fn renew_credit(bytes: usize) -> bool {
-        let has_room = has(Need::Work, bytes.saturating_add(STEP_BYTES));
+        let ask = if bytes > STEP_BYTES { raise_claim } else { has };
+        let has_room = ask(Need::Work, bytes.saturating_add(STEP_BYTES));
+
         CREDIT.set(if has_room { STEP_BYTES } else { 0 });
         has_room
     }
@@ -195,6 +235,11 @@ pub fn take(bytes: usize) -> bool {
 /// this thread claims again or calls [`release`].
 pub fn claim(need: Need, bytes: usize) -> bool {
     release();
+    raise_claim(need, bytes)
+}
+
+/// Like [`claim`], for a step of some work. A larger claim of this thread stays.
+pub fn raise_claim(need: Need, bytes: usize) -> bool {
     if current().is_none() {
         return true;
     }
@@ -204,14 +249,19 @@ pub fn claim(need: Need, bytes: usize) -> bool {
         return false;
     }
 
+    let added = bytes.min(MAX_CLAIM_BYTES).saturating_sub(OWN_CLAIM.get());
+    if added == 0 {
+        return true;
+    }
+
     // It is checked again once it is published, so that of two at once at least one sees the other.
-    let bytes = bytes.min(MAX_CLAIM_BYTES);
-    OWN_CLAIM.set(bytes);
-    CLAIMED.fetch_add(bytes, SeqCst);
+    OWN_CLAIM.set(OWN_CLAIM.get() + added);
+    CLAIMED.fetch_add(added, SeqCst);
 
     let has_room = has(need, bytes);
     if !has_room {
-        release();
+        OWN_CLAIM.set(OWN_CLAIM.get() - added);
+        CLAIMED.fetch_sub(added, SeqCst);
     }
     has_room
 }
@@ -221,6 +271,56 @@ pub fn claim(need: Need, bytes: usize) -> bool {
 pub fn release() {
     if OWN_CLAIM.get() > 0 {
         CLAIMED.fetch_sub(OWN_CLAIM.take(), SeqCst);
+    }
+}
+
+/// A [`claim`] for work that outlasts a command or runs on other threads. Its bytes count as used for
+/// all threads, until it is dropped.
+#[derive(Debug, Default)]
+pub struct Reservation {
+    bytes: usize,
+}
+
+impl Reservation {
+    /// Reserves `bytes` in place of this thread's claim. `None` if there is no room.
+    pub fn new(need: Need, bytes: usize) -> Option<Self> {
+        claim(need, bytes).then(Self::from_claim)
+    }
+
+    /// Takes over this thread's claim.
+    pub fn from_claim() -> Self {
+        Self { bytes: OWN_CLAIM.take() }
+    }
+
+    /// Whether nothing is reserved.
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.bytes == 0
+    }
+
+    /// Adds the bytes of `other`.
+    #[inline]
+    pub fn merge(&mut self, mut other: Self) {
+        self.bytes += std::mem::take(&mut other.bytes);
+    }
+
+    /// Makes up to `bytes` this thread's claim, for the step that is about to allocate them.
+    pub fn claim_part(&mut self, bytes: usize) {
+        let bytes = bytes.min(self.bytes);
+
+        release();
+        self.bytes -= bytes;
+        OWN_CLAIM.set(bytes);
+        audit::granted(bytes);
+    }
+}
+
+impl Drop for Reservation {
+    #[inline]
+    fn drop(&mut self) {
+        if self.bytes > 0 {
+            CLAIMED.fetch_sub(self.bytes, SeqCst);
+        }
     }
 }
 
@@ -276,9 +376,21 @@ mod tests {
             release();
             assert!(elsewhere(Need::Work));
 
+            assert!(take(bytes) && !elsewhere(Need::Work), "a large step is a claim, too");
+
+            let mut reserved = Reservation::new(Need::Work, bytes).unwrap();
+            release();
+            assert!(!has(Need::Work, bytes) && !is_all_claimed());
+
+            reserved.claim_part(bytes);
+            assert!(reserved.is_empty() && has(Need::Work, bytes) && !elsewhere(Need::Work));
+
+            drop(Reservation::from_claim());
+            assert!(elsewhere(Need::Work));
+
             // The claim of another thread, which has also allocated its memory.
             CLAIMED.fetch_add(2 * bytes, SeqCst);
-            assert_eq!(left(Need::Work), 0);
+            assert!(left(Need::Work) == 0 && is_all_claimed());
             assert_eq!(with_reserve(|| left(Need::Work)), UNIT as usize / 2);
             CLAIMED.fetch_sub(2 * bytes, SeqCst);
         });

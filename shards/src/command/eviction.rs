@@ -107,7 +107,9 @@ impl Shard {
     #[inline]
     pub(super) fn has_room_for_value(&mut self, len: usize, now: Now) -> bool {
         !self.has_memory_limit()
-            || ((len < LONG_VALUE_BYTES || self.can_hold(len)) && self.make_room(now))
+            || ((len < LONG_VALUE_BYTES
+                || self.can_hold(len) && self.claim_for_write(len * self.copies_of_writes()))
+                && self.make_room(now))
     }
 
     /// Whether `bytes` of long values fit into `maxmemory` beside the keys that must stay.
@@ -155,6 +157,7 @@ impl Shard {
             if room::current().is_some_and(|room| room.above(need) <= STEP_BYTES as i64) {
                 return false;
             }
+            base::audit::granted(STEP_BYTES);
         }
 
         if self.settings.maxmemory == 0 {

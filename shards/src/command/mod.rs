@@ -117,7 +117,7 @@ pub use types::blocking::{awaited_keys, awaited_kind, resume_blocked, waits_unti
 pub(crate) use types::keys::copy_options;
 pub(crate) use types::sort;
 pub use types::streams::read::{first_attempt, resolve_first_attempt};
-pub use working_memory::DISCARDED_REQUEST;
+pub use working_memory::{DISCARDED_REQUEST, reserve_for_operation};
 
 use base::room;
 use store::Key;
@@ -786,8 +786,9 @@ pub fn run_local(
 /// The EXECABORT error if the shard is unavailable or out of memory for the queued commands.
 pub fn refuse_exec(shard: &mut Shard, session: &Session, now: Now) -> Option<CommandError> {
     let queue = session.transaction.iter().flat_map(|transaction| &transaction.queue);
-    let has_room =
-        |shard: &mut Shard| transaction::has_room(shard, session.transaction.as_deref(), now);
+    let has_room = |shard: &mut Shard| {
+        transaction::reserve(shard, session.transaction.as_deref(), now).is_some()
+    };
     transaction::rejection(shard, queue.map(|(spec, _)| *spec), has_room)
 }
 

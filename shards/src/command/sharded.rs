@@ -5,7 +5,7 @@
 
 use std::ops::ControlFlow;
 
-use store::journal::{Bytes, LoadError, Loader, Position, put_string, take_string};
+use store::journal::{Bytes, LoadError, Loader, Position, put_message, take_message};
 
 use super::policy::{RequestPolicy, ResponsePolicy};
 use super::redirect::{Redirect, slots_of};
@@ -257,8 +257,8 @@ impl Shard {
     /// Queues a message of PUBLISH for the other nodes.
     pub(super) fn publish_to_cluster(&mut self, channel: &[u8], payload: &[u8]) {
         if let Some(published) = self.published().filter(|it| it.len() < MAX_PUBLISHED_BYTES) {
-            put_string(published, channel);
-            put_string(published, payload);
+            put_message(published, channel);
+            put_message(published, payload);
         }
     }
 
@@ -277,7 +277,7 @@ impl Shard {
     /// subscribers.
     pub fn deliver_published(&mut self, messages: &[u8]) {
         let mut rest = Bytes(messages);
-        while let Some((channel, payload)) = take_string(&mut rest).zip(take_string(&mut rest)) {
+        while let Some((channel, payload)) = take_message(&mut rest).zip(take_message(&mut rest)) {
             if !self.subscriptions.is_empty() {
                 let (channel, payload) = (channel.into(), payload.into());
                 let message = Publication {
@@ -287,6 +287,7 @@ impl Shard {
                     is_key_event: false,
                     is_direct: false,
                     key_owner: None,
+                    reservation: None,
                 };
                 self.effects.publish.push((message, vec![self.id]));
             }

@@ -5,11 +5,13 @@
 
 #![forbid(unsafe_code)]
 
-use base::room::{self, Need, STEP_BYTES};
+use base::room::{self, Need, Reservation, STEP_BYTES};
 use store::Key;
 
-use super::{Args, CommandError, CommandSpec, Context, Flags, Group, Shard};
+use super::connection::transaction;
+use super::{Args, CommandError, CommandSpec, Context, Flags, Group, RequestPolicy, Shard};
 use crate::reply::{Guard, LONG_BYTES, Mark, Reply, small_work_bytes};
+use crate::session::Session;
 
 /// The name of the command that stands in for a request which was discarded for lack of memory. It is
 /// unknown, so its error keeps its place among the replies, and aborts an open transaction.
@@ -28,6 +30,72 @@ pub(super) fn ask(bytes: usize) -> Result<(), CommandError> {
     } else {
         Err(CommandError::NoRoom)
     }
+}
+
+/// The room for a command or transaction on several shards, which they use in later turns.
+///
+/// # Errors
+/// If the node has no room for its writes, and for the copies of its arguments that the shards get.
+#[inline]
+pub fn reserve_for_operation(
+    shard: &Shard,
+    session: &Session,
+    spec: &CommandSpec,
+    args: &Args<'_>,
+) -> Result<Reservation, CommandError> {
+    let queued_bytes = session.transaction.as_ref().map_or(0, |it| it.bytes);
+
+    if shard.memory_ceiling == 0 || args.inline_bytes() + queued_bytes < STEP_BYTES {
+        return Ok(Reservation::default());
+    }
+    reserve_for_long_operation(shard, session, spec, args)
+}
+
+#[inline(never)]
+fn reserve_for_long_operation(
+    shard: &Shard,
+    session: &Session,
+    spec: &CommandSpec,
+    args: &Args<'_>,
+) -> Result<Reservation, CommandError> {
+    /// The memory of a queued command in the state of an operation, besides its arguments.
+    const COMMAND_BYTES: usize = 512;
+
+    let copy_bytes = |args: &Args<'_>| {
+        args.from(0).map(|arg| arg.len() + ELEMENT_BYTES / 2).sum::<usize>()
+            - args.large_value_bytes()
+    };
+    let queued = session.transaction.as_deref();
+    let queued = queued.filter(|_| spec.request_policy == RequestPolicy::Exec);
+
+    let bytes = match queued {
+        Some(queued) => {
+            let copies =
+                queued.queue.iter().map(|(_, it)| COMMAND_BYTES + copy_bytes(&it.as_args()));
+            copies.sum::<usize>() + transaction::write_bytes(shard, queued)
+        }
+        // The client's shard keeps another copy for the slow log.
+        None if spec.flags.has(Flags::DENYOOM) => {
+            2 * copy_bytes(args) + shard.write_bytes(spec, args)
+        }
+        None => 2 * copy_bytes(args),
+    };
+    if bytes < small_work_bytes() {
+        return Ok(Reservation::default());
+    }
+
+    Reservation::new(Need::Work, bytes).ok_or_else(|| {
+        shard.refused_bytes.set(bytes);
+        shard.count_lack_of_room(spec);
+
+        let reason = CommandError::NO_ROOM;
+        match queued {
+            Some(_) => {
+                CommandError::Other(format!("EXECABORT Transaction discarded because of: {reason}"))
+            }
+            None => CommandError::NoRoom,
+        }
+    })
 }
 
 /// Calls the handler of a command whose reply may be long.
@@ -77,13 +145,15 @@ pub(super) fn limit_queued_reply(spec: &CommandSpec, reply: &mut Reply, mark: Ma
     }
 }
 
-/// Replaces the value since `mark` by `-OOM` if it does not fit. The client's shard will copy it.
+/// Replaces the value since `mark` by `-OOM` if it does not fit.
 #[inline]
 pub(super) fn limit_piece(reply: &mut Reply, mark: Mark) {
     let len = reply.bytes.len();
     let has_passed_step = || len % STEP_BYTES < reply.copied_since(mark);
 
-    if len >= LONG_BYTES && has_passed_step() && !room::with_reserve(|| room::has(Need::Work, len))
+    if len >= LONG_BYTES
+        && has_passed_step()
+        && !room::with_reserve(|| room::has(Need::Work, STEP_BYTES))
     {
         reply.replace_by_error(mark, CommandError::NO_ROOM);
     }

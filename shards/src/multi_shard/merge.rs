@@ -5,10 +5,12 @@
 
 #![forbid(unsafe_code)]
 
+use base::room;
 use store::number;
 use store::pace;
 
-use crate::reply::{Protocol, Reply};
+use crate::command::CommandError;
+use crate::reply::{LONG_BYTES, MAX_NUMBER_BYTES, Protocol, Reply, small_work_bytes};
 
 /// Removes and returns the first error reply.
 pub(super) fn first_error(replies: &mut Vec<Reply>) -> Option<Reply> {
@@ -60,9 +62,16 @@ pub(super) fn in_order(mut replies: Vec<Reply>, order: &[u16], protocol: Protoco
     if let Some(error) = first_error(&mut replies) {
         return error;
     }
-    let mut arrays: Vec<Strings<'_>> = replies.iter().map(Strings::of).collect();
+
+    let len = replies.iter().map(|reply| reply.bytes.len()).sum();
     let mut merged = Reply::new(protocol);
-    merged.bytes.reserve(replies.iter().map(|reply| reply.bytes.len()).sum());
+    if len >= LONG_BYTES && len >= small_work_bytes() && !room::take(len) {
+        merged.error(CommandError::NO_ROOM.as_bytes());
+        return merged;
+    }
+
+    let mut arrays: Vec<Strings<'_>> = replies.iter().map(Strings::of).collect();
+    merged.bytes.reserve(len + MAX_NUMBER_BYTES);
     merged.array(order.len());
     order.iter().for_each(|at| arrays[usize::from(*at)].copy_next(&mut merged));
     merged

@@ -286,11 +286,11 @@ impl SubCommand {
     }
 }
 
-/// Whether the node has room for a second copy of a key.
+/// Claims the room for a second copy of a key.
 fn has_room_to_copy(shard: &Shard, db: DbId, key: &[u8], now: Now) -> bool {
     let entry = shard.store.peek_entry(db, shard.hasher().key(key), now);
 
-    entry.is_none_or(|it| it.bytes < room::STEP_BYTES || room::has(Need::Work, it.bytes))
+    entry.is_none_or(|it| it.bytes < room::STEP_BYTES || room::claim(Need::Work, it.bytes))
 }
 
 /// Stores the entry of a RENAME, MOVE or COPY that another shard has sent.

@@ -47,7 +47,11 @@ fn check(script: &str, expect: &str) {
             '=' => {
                 let name = chars.next().unwrap();
                 let seq = pending[&name];
-                queue.complete(seq, name.to_string().as_bytes().into(), &mut ready);
+                queue.complete(
+                    seq,
+                    name.to_string().into_bytes().as_mut_slice().into(),
+                    &mut ready,
+                );
             }
             c if c.is_uppercase() => _ = pending.insert(c, queue.reserve()),
             c => queue.buffer(&mut ready).bytes.push(c as u8),
@@ -74,7 +78,7 @@ fn numbers_of_pending_replies_wrap() {
     let pending = [0; 4].map(|_| queue.reserve());
     assert_eq!(queue.pending(), 4);
     for (seq, reply) in pending.iter().zip([b"a", b"b", b"c", b"d"]).rev() {
-        queue.complete(*seq, reply.as_slice().into(), &mut ready);
+        queue.complete(*seq, reply.clone().as_mut_slice().into(), &mut ready);
     }
     assert_eq!(ready.bytes, b"abcd");
     assert!(queue.is_empty());
@@ -85,8 +89,8 @@ fn numbers_of_pending_replies_wrap() {
 fn a_reply_completed_early_is_not_completed_again() {
     let (mut queue, mut ready) = (ReplyQueue::default(), Reply::default());
     let (_, late) = (queue.reserve(), queue.reserve());
-    queue.complete(late, b"1"[..].into(), &mut ready);
-    queue.complete(late, b"2"[..].into(), &mut ready);
+    queue.complete(late, [b'1'].as_mut_slice().into(), &mut ready);
+    queue.complete(late, [b'2'].as_mut_slice().into(), &mut ready);
 }
 
 #[test]
@@ -94,8 +98,8 @@ fn a_reply_completed_early_is_not_completed_again() {
 fn a_completed_reply_is_not_completed_again() {
     let (mut queue, mut ready) = (ReplyQueue::default(), Reply::default());
     let (first, _) = (queue.reserve(), queue.reserve());
-    queue.complete(first, b"1"[..].into(), &mut ready);
-    queue.complete(first, b"2"[..].into(), &mut ready);
+    queue.complete(first, [b'1'].as_mut_slice().into(), &mut ready);
+    queue.complete(first, [b'2'].as_mut_slice().into(), &mut ready);
 }
 
 #[test]
@@ -127,7 +131,7 @@ fn buffers_stay_small_though_it_is_never_empty() {
         let fills: &[usize] = if turn == 0 { &[2] } else { &[4, 0, 0] };
         for &i in fills {
             let seq = owed.remove(i).unwrap();
-            queue.complete(seq, [b'e'; 90].as_slice().into(), &mut ready);
+            queue.complete(seq, [b'e'; 90].as_mut_slice().into(), &mut ready);
         }
         ready.bytes.clear();
         let waiting = queue.waiting.as_ref().unwrap();
@@ -267,7 +271,7 @@ proptest! {
                     let mut reply = Reply::default();
                     encode(&mut reply, &body, &mut tag, &store);
                     model.replies[i] = Some(flatten(&reply.bytes, &reply.blobs));
-                    let part = EncodedReply { bytes: &reply.bytes, blobs: reply.blobs };
+                    let part = EncodedReply { bytes: &mut reply.bytes.clone(), blobs: reply.blobs };
                     queue.complete(seqs[i].take().unwrap(), part, &mut ready);
                 }
                 Op::Send => {
@@ -285,7 +289,7 @@ proptest! {
         }
         for i in model.open().into_iter().rev() {
             model.replies[i] = Some(vec![b'.']);
-            queue.complete(seqs[i].take().unwrap(), b"."[..].into(), &mut ready);
+            queue.complete(seqs[i].take().unwrap(), [b'.'].as_mut_slice().into(), &mut ready);
             model.check(&queue, &sent, &ready)?;
         }
         prop_assert!(queue.is_empty());
@@ -314,7 +318,7 @@ fn long_replies_of_other_shards_are_copied_in_pieces() {
             Nanos(0)
         };
         let quota = Quota { time: Nanos(0), clock: Clock::Estimates };
-        let complete = || queue.complete(seq, long.as_slice().into(), &mut ready);
+        let complete = || queue.complete(seq, long.clone().as_mut_slice().into(), &mut ready);
 
         with_quota(quota, || with_pause(&mut pause, complete));
         pauses

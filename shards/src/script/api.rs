@@ -589,9 +589,9 @@ pub(super) unsafe extern "C-unwind" fn run(lua: *mut lua_State) -> c_int {
             write_value(lua)
         }
 
-        // The client's reply is a copy. The error is not `-OOM`, since the script may have written.
+        // The error is not `-OOM`, since the script may have written.
         let reply = &mut (*current()).reply;
-        if reply.end_guard(Guard::Off).is_err() || super::engine::lacks_room_for_copy(reply.len()) {
+        if reply.end_guard(Guard::Off).is_err() {
             reply.replace_by_error(Mark::START, "ERR not enough memory for the script's result");
         }
         0

@@ -107,7 +107,8 @@ impl FreeLists {
         let wanted = self.credit.unsigned_abs().saturating_add(STEP_BYTES);
         let total = self.granted.saturating_add(wanted);
 
-        if !room::has(Need::Work, wanted) && total > crate::reply::small_work_bytes() {
+        let ask = if bytes > STEP_BYTES { room::raise_claim } else { room::has };
+        if !ask(Need::Work, wanted) && total > crate::reply::small_work_bytes() {
             if bytes >= MIN_REFUSED_BYTES {
                 self.credit += bytes as isize;
                 return false;

@@ -135,10 +135,12 @@ pub(super) fn is_too_large(bytes: usize) -> bool {
 
 /// Whether the node cannot hold a second copy of a script's buffer of `bytes`.
 #[inline]
-pub(super) fn lacks_room_for_copy(bytes: usize) -> bool {
+fn lacks_room_for_copy(bytes: usize) -> bool {
     const MIN_BYTES: usize = 1 << 20;
 
-    bytes >= MIN_BYTES && !room::has(Need::Work, bytes) && bytes > crate::reply::small_work_bytes()
+    bytes >= MIN_BYTES
+        && !room::raise_claim(Need::Work, bytes)
+        && bytes > crate::reply::small_work_bytes()
 }
 
 impl Exchange {

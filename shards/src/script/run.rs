@@ -424,7 +424,7 @@ impl ScriptRun {
     pub fn finish(mut self, reply: &mut Reply) {
         if let Some(engine) = &mut self.engine {
             let exchange = engine.exchange();
-            reply.append_copy(&exchange.reply);
+            reply.take_from(&mut exchange.reply);
             self.pool.errors.borrow_mut().append(&mut exchange.errors);
         } else if let Some(error) = &self.start_error {
             reply.error(error.text().as_bytes());

@@ -17,6 +17,7 @@ pub mod lock_table;
 pub mod notify;
 pub mod number;
 pub mod pace;
+mod pages;
 pub mod pause;
 pub mod persistence;
 pub mod rdb;

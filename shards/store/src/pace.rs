@@ -8,7 +8,10 @@
 use std::cmp::Ordering;
 use std::ops::Range;
 
-use base::spend;
+use base::room::{self, Need};
+use base::{audit, spend};
+
+use crate::pages;
 
 /// Bytes that are copied or scanned between two yield points.
 pub const PIECE_BYTES: usize = 32 << 10;
@@ -23,6 +26,11 @@ const FREED_BYTES: usize = 1 << 20;
 const PIECEWISE_GROWTH_SIZES: Range<usize> = (128 << 10)..(16 << 20);
 /// The room that [`keep_room`] leaves for appends without a yield point.
 const ROOM_BYTES: usize = 512;
+/// Bytes of a source whose pages [`transfer`] returns at once. A shorter source keeps them.
+pub const DISCARDED_BYTES: usize = 256 << 10;
+/// Bytes may exist twice for a moment if the node has spare room for this many copies. Other shards may
+/// be copying, too.
+const SPARE_COPIES: usize = 16;
 
 const ITEM_NS: u64 = 100;
 const LOOKUP_NS: u64 = 400;
@@ -80,12 +88,15 @@ pub fn hashed_pieces(all: &[u8]) -> impl Iterator<Item = &[u8]> {
 pub fn reserve(out: &mut Vec<u8>, additional: usize) {
     #[cold]
     fn grow(out: &mut Vec<u8>, additional: usize) {
-        if !PIECEWISE_GROWTH_SIZES.contains(&out.len()) {
+        if !PIECEWISE_GROWTH_SIZES.contains(&out.len()) && can_afford_copy(out.len()) {
             return out.reserve(additional);
         }
 
-        let mut larger = Vec::with_capacity((out.len() + additional).max(2 * out.capacity()));
-        pieces(out).for_each(|piece| larger.extend_from_slice(piece));
+        let capacity = (out.len() + additional).max(2 * out.capacity());
+        audit::resized(out.capacity(), capacity);
+
+        let mut larger = audit::exempt(|| Vec::with_capacity(capacity));
+        transfer(&mut larger, out);
         free_buffer(std::mem::replace(out, larger));
     }
 
@@ -143,6 +154,45 @@ pub fn extend(out: &mut Vec<u8>, source: &[u8]) {
     } else {
         extend_long(out, source);
     }
+}
+
+/// Like [`extend`], for a `source` that is no longer needed. If room is short, its pages return to the
+/// system while it is copied, so that a move needs no room. Its contents are then lost.
+#[inline(always)]
+pub fn transfer(out: &mut Vec<u8>, source: &mut [u8]) {
+    #[inline(never)]
+    fn transfer_long(out: &mut Vec<u8>, source: &mut [u8]) {
+        audit::exempt(|| reserve(out, source.len()));
+        if can_afford_copy(source.len()) {
+            return extend(out, source);
+        }
+
+        for start in (0..source.len()).step_by(DISCARDED_BYTES) {
+            let end = source.len().min(start + DISCARDED_BYTES);
+            extend(out, &source[start..end]);
+
+            // A page at the border belongs to two steps.
+            pages::discard(&mut source[start.saturating_sub(DISCARDED_BYTES)..end]);
+        }
+    }
+
+    if source.len() < MIN_PACED_BYTES {
+        out.extend_from_slice(source);
+    } else {
+        transfer_long(out, source);
+    }
+}
+
+/// If room is short, returns the pages of the `consumed` range of a buffer that is being copied in small
+/// parts. Their contents are then lost.
+pub fn discard(buffer: &mut [u8], consumed: Range<usize>) {
+    if !can_afford_copy(buffer.len()) {
+        pages::discard(&mut buffer[consumed]);
+    }
+}
+
+fn can_afford_copy(len: usize) -> bool {
+    len < DISCARDED_BYTES || room::left(Need::Spare) / SPARE_COPIES > len
 }
 
 /// Like [`slice::to_vec`].
@@ -312,6 +362,26 @@ mod tests {
         assert_eq!(pauses, 8);
         assert_eq!(buffer.capacity(), 2 * source.len());
         assert!(buffer == source);
+    }
+
+    fn no_room() -> Option<room::Room> {
+        Some(room::Room { free: 0, unit: 2 << 20, has_mostly_keys: true, kept_for_copies: 0 })
+    }
+
+    #[test]
+    fn without_room_a_move_returns_the_pages_of_its_source() {
+        let original: Vec<u8> = (0..3_000_000).map(|n| 1 + (n % 251) as u8).collect();
+        let mut source = original.clone();
+        let mut moved = original.clone();
+
+        transfer(&mut Vec::new(), &mut source);
+        assert!(source == original, "with room, the pages stay for the next use");
+
+        room::with_source(no_room, || transfer(&mut moved, &mut source[1..]));
+        assert!(moved == [&original[..], &original[1..]].concat());
+
+        let kept = source.iter().filter(|byte| **byte != 0).count();
+        assert!(source[0] == original[0] && kept < DISCARDED_BYTES, "{kept}");
     }
 
     #[test]

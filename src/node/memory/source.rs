@@ -55,7 +55,7 @@ pub(crate) fn install_source(gauge: MemoryGauge) {
         reclaimable: AtomicU64::new(0),
     });
     source.measure();
-    room::set_source(|| SOURCE.get()?.fresh_room());
+    room::set_source(|| SOURCE.get()?.fresh_room(), || _ = SOURCE.get().map(RoomSource::measure));
 }
 
 impl RoomSource {
@@ -87,6 +87,8 @@ impl RoomSource {
     /// Takes a new reading. If that fails, the previous one stays.
     #[cold]
     pub(super) fn measure(&self) -> Option<MemoryReading> {
+        // The thread may be descheduled after the reading, and must not publish an old one as new.
+        let began = self.now();
         let mut reading = self.gauge.read()?;
         reading.used = reading.used.saturating_sub(self.reclaimable.load(Relaxed));
         let free = reading.limit.saturating_sub(reading.used);
@@ -102,7 +104,7 @@ impl RoomSource {
         let validity = free / (BYTES_PER_NANOSECOND * self.shards.load(Relaxed));
         self.unit.store(Room::unit_of(reading.limit), Relaxed);
         self.free.store(free, Relaxed);
-        self.valid_until.store(self.now() + validity.max(MIN_VALIDITY_NS), Release);
+        self.valid_until.store(began + validity.max(MIN_VALIDITY_NS), Release);
         Some(reading)
     }
 

@@ -92,11 +92,8 @@ impl TaskMemory {
         (room != u64::MAX).then_some(room / ROOM_DIVISOR)
     }
 
-    pub(super) fn count_refusal(
-        &self,
-        largest_job: Option<&JobName>,
-        lacking_node: Option<WorkerId>,
-    ) {
+    /// Counts tasks that were refused for lack of memory, for `status`.
+    pub fn count_refusal(&self, largest_job: Option<&JobName>, lacking_node: Option<WorkerId>) {
         self.refusals.fetch_add(1, Relaxed);
         *lock(&self.latest_refusal) = Refusal { largest_job: largest_job.cloned(), lacking_node };
     }

@@ -338,8 +338,8 @@ impl Protocols {
             Message::Connection(conn) => self.adopt(cx, conn),
             Message::ReleaseBlob(id) => mesh.release(id),
             Message::DeferredReply(to, reply) => {
-                let reply = mesh.unpacker().reply(reply);
-                let part = EncodedReply { bytes: &reply.bytes, blobs: reply.blobs };
+                let mut reply = mesh.unpacker().reply(reply);
+                let part = EncodedReply { bytes: &mut reply.bytes, blobs: reply.blobs };
                 self.resp.reply(to, RemoteReply::Late(part));
             }
             Message::Resp(message) => self.resp.message(cx, from, message),
@@ -365,7 +365,7 @@ impl Protocols {
             let reply = if *late {
                 RemoteReply::Deferred
             } else {
-                RemoteReply::Ready(EncodedReply { bytes: &batch.replies[start..*end], blobs })
+                RemoteReply::Ready(EncodedReply { bytes: &mut batch.replies[start..*end], blobs })
             };
             self.resp.reply(*to, reply);
             start = *end;

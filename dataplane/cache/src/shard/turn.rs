@@ -212,6 +212,7 @@ impl CacheServer {
     #[inline]
     pub fn end_turn(&mut self, driver: &impl Driver, turn: &CacheTurn, start: Nanos, end: Nanos) {
         shards::room::release();
+        shards::audit::begin_turn(!self.commit.is_loading() && self.shard.replica.is_none());
         self.protocols.end_turn(start, end);
         if let Some(snapshot) = turn.snapshot {
             let took = driver.cpu_time().since(snapshot.start.cpu_before);

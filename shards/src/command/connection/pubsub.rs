@@ -6,9 +6,13 @@
 
 #![forbid(unsafe_code)]
 
+use std::sync::Arc;
+
+use base::room::{Need, Reservation, STEP_BYTES};
 use store::glob;
 use store::pace;
 
+use crate::command::working_memory::ask;
 use crate::command::{CommandError, CommandSpec, Context, Flags, Shard};
 use crate::effects::Unsubscribed;
 use crate::ids::ShardId;
@@ -16,6 +20,9 @@ use crate::pubsub::{Publication, Subscriber, Topic};
 use crate::reply::Protocol;
 use crate::session::{Session, Topics};
 use crate::slot::slot_of;
+
+/// The copies of a message on its way to other nodes.
+const CLUSTER_COPIES: usize = 3;
 
 type Done = Result<(), CommandError>;
 
@@ -153,15 +160,25 @@ pub(crate) fn publish(c: &mut Context<'_>) -> Done {
     let (channel, payload) = (c.args.at(1), c.args.at(2));
 
     let mut receivers = 0;
+    let len = channel.len() + payload.len();
+    if len >= STEP_BYTES && c.shard.published().is_some() {
+        ask((1 + CLUSTER_COPIES) * len)?;
+    }
+
     if !c.shard.subscriptions.is_empty() {
-        let message = Publication {
+        ask(len)?;
+        let mut message = Publication {
             topic,
             channel: channel.into(),
             payload: payload.into(),
             is_key_event: false,
             is_direct: c.counted && !c.in_exec, // a script on several shards sends uncounted parts
             key_owner: None,
+            reservation: None,
         };
+        if len >= STEP_BYTES {
+            message.reservation = Some(Arc::new(reserve_copies(c.shard, &message)?));
+        }
         receivers = queue_publication(c.shard, message);
     }
 
@@ -170,6 +187,21 @@ pub(crate) fn publish(c: &mut Context<'_>) -> Done {
     }
     c.reply.count(receivers);
     Ok(())
+}
+
+/// Reserves a copy of the payload for each shard with subscribers, and one of the channel for each
+/// subscriber.
+#[cold]
+fn reserve_copies(shard: &mut Shard, message: &Publication) -> Result<Reservation, CommandError> {
+    let mut receivers = 0;
+    shard.subscriptions.for_each_receiver(message, |_, subscribers| receivers += subscribers.len());
+
+    let shards = receivers.min(shard.partition.shards().into());
+    let other_nodes = if shard.published().is_some() { CLUSTER_COPIES } else { 0 };
+    let bytes = (shards + other_nodes) * message.payload.len()
+        + (receivers + shards + other_nodes) * message.channel.len();
+
+    Reservation::new(Need::Work, bytes).ok_or(CommandError::NoRoom)
 }
 
 /// Publishes a keyspace notification about `key`.
@@ -187,6 +219,7 @@ pub(crate) fn publish_key_event(shard: &mut Shard, key: &[u8], channel: &[u8], p
                 is_key_event: true,
                 is_direct: false,
                 key_owner,
+                reservation: None,
             },
         );
     }

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use base::room;
+use base::room::{self, Reservation};
 use store::pace;
 
 use crate::effects::Notice;
@@ -83,15 +83,28 @@ impl Transaction {
     }
 }
 
-/// Whether the writes of a transaction may run. Evicts keys if they need room.
-pub(crate) fn has_room(shard: &mut Shard, transaction: Option<&Transaction>, now: Now) -> bool {
+/// The memory that the writes of a transaction take in addition to its queue.
+pub(crate) fn write_bytes(shard: &Shard, transaction: &Transaction) -> usize {
+    let writes = pace::each(&transaction.queue).filter(|(spec, _)| spec.flags.has(Flags::DENYOOM));
+    writes.map(|(spec, args)| shard.write_bytes(spec, &args.as_args())).sum()
+}
+
+/// The room for the writes of a transaction, or `None` if they must not run. Evicts keys if they need
+/// room.
+pub(crate) fn reserve(
+    shard: &mut Shard,
+    transaction: Option<&Transaction>,
+    now: Now,
+) -> Option<Reservation> {
+    if !shard.has_room(now) {
+        return None;
+    }
     let Some(transaction) = transaction.filter(|it| it.bytes >= room::STEP_BYTES) else {
-        return shard.has_room(now);
+        return Some(Reservation::default());
     };
 
-    let writes = pace::each(&transaction.queue).filter(|(spec, _)| spec.flags.has(Flags::DENYOOM));
-    let bytes = writes.map(|(spec, args)| shard.write_bytes(spec, &args.as_args())).sum();
-    shard.has_room(now) && shard.claim_for_write(bytes)
+    room::release();
+    shard.claim_for_write(write_bytes(shard, transaction)).then(Reservation::from_claim)
 }
 
 /// Ends a transaction and all watches of a session.
@@ -190,8 +203,13 @@ pub(crate) fn exec(c: &mut Context<'_>) -> Done {
     // Evicting a watched key must break the watch, so eviction comes first.
     let may_grow =
         |spec: &CommandSpec| spec.flags.has(Flags::DENYOOM) || spec.group == Group::Scripting;
-    c.shard.transaction_has_room = !transaction.queue.iter().any(|(spec, _)| may_grow(spec))
-        || has_room(c.shard, Some(&transaction), c.now);
+    let reservation = match transaction.queue.iter().any(|(spec, _)| may_grow(spec)) {
+        true => reserve(c.shard, Some(&transaction), c.now),
+        false => Some(Reservation::default()),
+    };
+    c.shard.transaction_has_room = reservation.is_some();
+    let mut reservation = reservation.unwrap_or_default();
+
     // Looking a watched key up removes it if it has expired, which breaks the watch.
     for (db, bytes) in c.session.watched.iter() {
         pace::lookup();
@@ -222,6 +240,10 @@ pub(crate) fn exec(c: &mut Context<'_>) -> Done {
             continue;
         }
         let args = args.as_args();
+        if !reservation.is_empty() && spec.flags.has(Flags::DENYOOM) {
+            reservation.claim_part(c.shard.write_bytes(spec, &args));
+        }
+
         let mark = c.reply.mark();
         let flow = if has_hooks || c.shard.has_hooks {
             execute_observed(c.shard, c.session, c.node, (spec, &args), c.now, c.reply, true)

@@ -260,6 +260,24 @@ fn a_script_without_room_to_end_is_refused_before_its_first_write() {
 }
 
 #[test]
+fn a_small_script_that_has_popped_ends_even_if_the_room_does() {
+    thread_local! {
+        static READINGS: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
+    }
+    let only_at_first =
+        || room_of(if READINGS.replace(READINGS.get() + 1) == 0 { 8 << 20 } else { 0 });
+
+    let mut client = limited(0, EvictionPolicy::NoEviction);
+    client.run_line(&format!("RPUSH queue {}", "x".repeat(50_000)));
+    client.shard.memory_ceiling = 100 << 20;
+    client.shard.publish_memory_usage();
+
+    let script = "return(redis.call('rpush','done',redis.call('lpop','queue'):rep(4)))";
+    let reply = with_source(only_at_first, || client.run_line(&format!("EVAL {script} 0")));
+    assert_eq!(reply, ":1");
+}
+
+#[test]
 fn a_removal_that_is_too_long_for_the_journal_keeps_the_rest_and_its_expiry() {
     let mut client = limited(0, EvictionPolicy::NoEviction);
     let padding = "x".repeat(5_000);

@@ -136,7 +136,7 @@ pub fn resume_blocked(
         counted: true,
     };
     let (began, mark) = (context.node.monotonic(), context.reply.mark());
-    let done = (spec.handler)(&mut context);
+    let done = crate::command::working_memory::call_guarded(&mut context);
     let flow = context.flow;
     let took = Nanos(context.node.monotonic().since(began).0 + blocked.spent.0);
     if shard.store.has_changes() {
@@ -144,8 +144,7 @@ pub fn resume_blocked(
     }
     if let Err(error) = done {
         let text = error.text();
-        reply.rewind(mark);
-        reply.error(text.as_bytes());
+        reply.replace_by_error(mark, &text);
         shard.stats.count_error(&text);
         shard.stats.failed_calls.of(spec).add(1);
     }

@@ -267,7 +267,7 @@ fn unaffordable_removal(c: &Context<'_>, request: &ScoreRangeRequest<'_>) -> Opt
         bytes += (RECORD_BYTES + key.bytes.len()) / SHARING_MEMBERS + member.len();
         true
     });
-    ask(bytes * c.shard.copies_of_writes()).is_err().then_some(ranks)
+    ask(bytes * (c.shard.copies_of_writes() - 1)).is_err().then_some(ranks)
 }
 
 /// Removes `ranks` by storing the other members as a new value, so that only those are journaled.

@@ -32,6 +32,7 @@ use crate::partition::Partition;
 use crate::reply::Protocol;
 use crate::session::{Session, Transaction};
 use crate::time::Nanos;
+use base::room::Reservation;
 use request_buffer::{RequestKind, Requester};
 use store::journal::Recorder;
 use store::lock_table::OpId;
@@ -164,6 +165,8 @@ pub struct Group {
     copied_bytes: Vec<u8>,
     copied_spans: Vec<Span>,
     cursor: replies::Cursor,
+    /// The room for the requests and writes of long operations.
+    pub reservation: Reservation,
 }
 
 impl Group {
@@ -432,6 +435,7 @@ impl Group {
         self.copied_spans.clear();
         (self.rejection, self.cursor, self.other_bytes) = (None, replies::Cursor::default(), 0);
         self.scripts = 0;
+        self.reservation = Reservation::default();
         self.order.capacity() <= MAX_POOLED_REQUESTS
             && self.copied_bytes.capacity() <= MAX_POOLED_BYTES
     }

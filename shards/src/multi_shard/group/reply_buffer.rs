@@ -23,6 +23,10 @@ pub(super) struct ReplyBuffer {
     lent: VecDeque<(usize, ExportedBlob)>,
     /// The offset of the first reply that the coordinator has not taken.
     taken: usize,
+    /// The offset up to which the pages of taken replies have been offered to the system.
+    discarded: usize,
+    /// Whether there are large values, or so many bytes that a second copy may not fit.
+    is_large: bool,
 }
 
 /// Appends replies to the bytes of a [`ReplyBuffer`].
@@ -67,33 +71,39 @@ impl ReplyBuffer {
 
         self.bytes = bytes;
         self.lent.extend(blobs.into_iter().map(|(at, blob)| (at, packer.exports.export(blob))));
+        self.is_large = !self.lent.is_empty() || self.bytes.len() > pace::DISCARDED_BYTES;
     }
 
     /// Takes the next reply, without its large values.
     #[inline(always)]
-    pub(super) fn take(&mut self) -> &[u8] {
+    pub(super) fn take(&mut self) -> &mut [u8] {
         let header = self.bytes[self.taken..].first_chunk().expect("each request has a reply");
         let start = self.taken + HEADER_BYTES;
 
         self.taken = usize::from_ne_bytes(*header);
-        &self.bytes[start..self.taken]
+        &mut self.bytes[start..self.taken]
     }
 
     /// Appends the next reply to `out`.
     #[inline(always)]
     pub(super) fn copy_next(&mut self, unpacker: FromThread<'_>, out: &mut Reply) {
-        if self.lent.is_empty() {
-            pace::extend(&mut out.bytes, self.take());
+        if self.is_large {
+            self.move_next(unpacker, out);
         } else {
-            self.copy_with_large_values(unpacker, out);
+            pace::extend(&mut out.bytes, self.take());
         }
     }
 
     #[inline(never)]
-    fn copy_with_large_values(&mut self, unpacker: FromThread<'_>, out: &mut Reply) {
+    fn move_next(&mut self, unpacker: FromThread<'_>, out: &mut Reply) {
         let start = self.taken + HEADER_BYTES;
         let offset = out.bytes.len();
-        pace::extend(&mut out.bytes, self.take());
+        pace::transfer(&mut out.bytes, self.take());
+
+        if self.taken - self.discarded >= pace::DISCARDED_BYTES {
+            pace::discard(&mut self.bytes, self.discarded..self.taken);
+            self.discarded = self.taken;
+        }
 
         let count = self.lent.iter().take_while(|(at, _)| *at < self.taken).count();
         for (at, lent) in self.lent.drain(..count) {
@@ -112,5 +122,6 @@ impl ReplyBuffer {
         debug_assert!(self.lent.is_empty(), "all large values were taken");
         self.bytes.clear();
         self.taken = 0;
+        self.discarded = 0;
     }
 }

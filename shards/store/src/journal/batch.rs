@@ -156,6 +156,12 @@ impl Records {
         pace::extend(&mut self.bytes, records);
     }
 
+    /// Like [`Self::push_encoded`], for `records` that are no longer needed.
+    #[inline]
+    pub(super) fn move_encoded(&mut self, records: &mut [u8]) {
+        pace::transfer(&mut self.bytes, records);
+    }
+
     /// Gives a new buffer the capacity `bytes`, so that it need not be copied while it fills.
     #[inline]
     pub fn reserve_once(&mut self, bytes: usize) {
@@ -175,7 +181,7 @@ impl Records {
             return std::mem::swap(self, other);
         }
         let shift = self.bytes.len();
-        pace::extend(&mut self.bytes, &other.bytes);
+        pace::transfer(&mut self.bytes, &mut other.bytes);
         other.bytes.clear();
         let moved = other.lent.drain(..).map(|part| LentPart { at: part.at + shift, ..part });
         self.lent.extend(moved);
@@ -193,7 +199,11 @@ impl Records {
         lent.iter_mut().for_each(|part| part.at -= mark.bytes);
         let lent_bytes = lent.iter().map(|part| part.value.bytes().len()).sum();
         self.lent_bytes -= lent_bytes;
-        Self { bytes: self.bytes.split_off(mark.bytes), lent, lent_bytes }
+
+        let mut bytes = Vec::new();
+        pace::transfer(&mut bytes, &mut self.bytes[mark.bytes..]);
+        self.bytes.truncate(mark.bytes);
+        Self { bytes, lent, lent_bytes }
     }
 
     /// Visits the encoded bytes in order, including the large values that are referenced instead of

@@ -45,7 +45,7 @@ pub use load::{LoadError, Loader};
 pub(crate) use long_string::LongString;
 pub use longest_element::{LONGEST_ELEMENT, LongestElement};
 pub use merger::{FragmentBuffer, FragmentPlace, Merger};
-pub use part::{Part, put_string, take_string};
+pub use part::{Part, put_message, put_string, take_message, take_string};
 pub(crate) use part::{PartLog, string_bytes};
 pub use record::{Record, RecordError, SlotRange, TransferSource, split_records};
 pub use recorder::Recorder;

@@ -111,10 +111,20 @@ impl Part {
 
 /// Appends a length-prefixed string to the payload of a journal record.
 pub fn put_string(out: &mut Vec<u8>, string: &[u8]) {
+    put_prefixed(out, string, |len| LONGEST_ELEMENT.note(len));
+}
+
+/// Like [`put_string`], for a string that is no element of a collection.
+pub fn put_message(out: &mut Vec<u8>, message: &[u8]) {
+    put_prefixed(out, message, drop);
+}
+
+#[inline(always)]
+fn put_prefixed(out: &mut Vec<u8>, string: &[u8], on_long: impl FnOnce(usize)) {
     match u8::try_from(string.len()) {
         Ok(len) if len != u8::MAX => out.push(len),
         _ => {
-            LONGEST_ELEMENT.note(string.len());
+            on_long(string.len());
             out.push(u8::MAX);
             out.extend_from_slice(&(string.len() as u32).to_le_bytes());
         }
@@ -129,10 +139,20 @@ pub(crate) fn string_bytes(string: &[u8]) -> usize {
 
 /// Decodes the next length-prefixed string from the payload of a journal record.
 pub fn take_string<'a>(items: &mut Bytes<'a>) -> Option<&'a [u8]> {
+    take_prefixed(items, |len| LONGEST_ELEMENT.note(len))
+}
+
+/// Decodes the next string of [`put_message`].
+pub fn take_message<'a>(items: &mut Bytes<'a>) -> Option<&'a [u8]> {
+    take_prefixed(items, drop)
+}
+
+#[inline(always)]
+fn take_prefixed<'a>(items: &mut Bytes<'a>, on_long: impl FnOnce(usize)) -> Option<&'a [u8]> {
     match items.u8()? {
         u8::MAX => {
             let len = items.u32()? as usize;
-            items.take(len).inspect(|_| LONGEST_ELEMENT.note(len))
+            items.take(len).inspect(|_| on_long(len))
         }
         short => items.take(short.into()),
     }

@@ -291,7 +291,7 @@ impl SetHead<'_> {
     pub(super) fn encode(&self, out: &mut Vec<u8>, value_len: usize) {
         let fixed = if self.expires.is_some() { 16 } else { 8 };
         let len = fixed + self.key.len() + value_len;
-        out.reserve(RECORD_HEAD_BYTES + len.min(fixed + self.key.len() + (64 << 10)));
+        crate::pace::reserve(out, RECORD_HEAD_BYTES + len.min(fixed + self.key.len() + (64 << 10)));
         let expires = if self.expires.is_some() { FLAG_EXPIRES } else { 0 };
         let modified = if self.modified { FLAG_MODIFIED } else { 0 };
         // Assemble on the stack: one append costs about as much as each of several small ones.

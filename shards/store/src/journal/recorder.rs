@@ -110,14 +110,14 @@ impl Recorder {
         self.records_of(slot, 1).push_string(&head, value);
     }
 
-    /// Appends already encoded journal records for the hash slot `slot`, and adds `changes` to the
+    /// Moves already encoded journal records for the hash slot `slot` here, and adds `changes` to the
     /// count of unsaved changes.
     #[inline]
-    pub(crate) fn record_encoded(&mut self, slot: SlotId, records: &[u8], changes: u64) {
+    pub(crate) fn record_encoded(&mut self, slot: SlotId, records: &mut [u8], changes: u64) {
         if let Some(followed) = &mut self.followed {
             followed.parts_changed(slot, records);
         }
-        self.records_of(slot, changes).push_encoded(records);
+        self.records_of(slot, changes).move_encoded(records);
     }
 
     /// Records the entire current value and expiry of an entry.

@@ -6,7 +6,7 @@
 #![forbid(unsafe_code)]
 
 use base::ids::DbId;
-use base::room::{self, Need};
+use base::room::{self, Need, Reservation};
 use base::time::{Now, UnixMs};
 
 use super::ItemMeta;
@@ -64,6 +64,8 @@ pub struct EntryCopy {
     original: Blob,
     copied: usize,
     copy: BlobBuilder,
+    /// The room for the part that has not been copied yet.
+    reservation: Reservation,
 }
 
 impl EntryCopy {
@@ -74,6 +76,8 @@ impl EntryCopy {
     pub fn step(&mut self) -> bool {
         let left = &self.original.bytes()[self.copied..];
         let step = &left[..left.len().min(Self::STEP)];
+
+        self.reservation.claim_part(step.len());
         self.copy.extend(step);
         self.copied += step.len();
         step.len() == left.len()
@@ -182,7 +186,9 @@ impl Store {
             MovedValue::Blob(original) if original.len() > EntryCopy::STEP => {
                 let copy = BlobSource(self.memory.clone()).builder(original.len())?;
                 entry.value = MovedValue::Bytes(Vec::new()); // replaced by the copy
-                Ok(Copied::InSteps(EntryCopy { entry, original, copied: 0, copy }))
+
+                let reservation = Reservation::from_claim();
+                Ok(Copied::InSteps(EntryCopy { entry, original, copied: 0, copy, reservation }))
             }
             MovedValue::Blob(blob) => {
                 entry.value = MovedValue::Blob(BlobSource(self.memory.clone()).copy(&blob)?);

@@ -33,6 +33,8 @@ const SOON: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The load ends once the node has been full for this long.
 const TIME_AT_LIMIT: Duration = Duration::from_secs(2);
+/// The memory with which `cluster verify` can read the largest values.
+const VERIFICATION_MEBIBYTES: u64 = 128;
 /// Each seed has a network of its own.
 const TCP_ROUTE: &str = "127.0.0.1:7000";
 
@@ -267,21 +269,19 @@ fn expect_in_sync(mix: &Mix, first: &Container, others: &[Container]) {
     });
 }
 
-/// Compares the values. A full node cannot read the largest ones, and then only the keys are counted.
+/// Compares the values. A full node cannot read the largest ones, so the nodes then get more memory.
 #[track_caller]
 fn expect_equal_copies(mix: &Mix, first: &Container, others: &[Container]) {
     first.expect("the copies are equal", || {
         let verified = run_with(first.node.admin, &["cluster", "verify"], "");
         assert!(others.iter().all(|it| it.group.kills() == 0), "a replica was killed");
-        if verified.good || !(verified.out + &verified.err).contains("too little free memory") {
-            return verified.good;
-        }
 
-        println!("only the keys are counted");
-        let keys = first.call("DBSIZE").int() as f64;
-        let copies =
-            others.iter().chain([first]).filter(|it| it.node.metric("corelane_keys") == keys);
-        copies.count() > mix.replicas()
+        if (verified.out + &verified.err).contains("too little free memory") {
+            for container in others.iter().chain([first]) {
+                container.group.raise_limit(mix.mebibytes + VERIFICATION_MEBIBYTES);
+            }
+        }
+        verified.good
     });
 }
 
@@ -375,12 +375,12 @@ fn no_mix_of_consumers_kills_the_node() {
 
 /// These mixes have one shard and no replica, so that a busy machine does not decide their outcome.
 #[test]
-#[ignore = "all: needs root"]
+#[ignore = "ci: needs root"]
 fn a_full_node_survives_some_mixes_and_restarts() {
     use Consumer::*;
     let mixes = [
         [LargeValues, Replies, Pages, Subscribers],
-        [LargeValues, StalledTcp, Churn, Snapshots],
+        [LargeValues, StalledTcp, Transactions, Snapshots],
         [LongElements, Replies, StalledHttp, Snapshots],
     ];
 

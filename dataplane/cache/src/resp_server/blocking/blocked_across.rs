@@ -227,6 +227,7 @@ impl Blocking<'_> {
             watch: Vec::new(),
             timer: None,
             tap: OperationTap::start(cx.shard, &conn.session, (spec, &args), cx.now),
+            _reservation: shards::room::Reservation::default(),
         };
         cross.operations.insert(id.number, Box::new(started));
         cross.steps.push_back((id.number, step));

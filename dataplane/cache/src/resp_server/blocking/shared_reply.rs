@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 use shards::reply::{Protocol, Reply};
+use shards::room;
 use store::{Blob, BlobSource};
 
 const MIN_SHARED_BYTES: usize = 4 << 10;
@@ -25,7 +26,8 @@ impl SharedReply {
 
         let last = &mut self.0[usize::from(reply.protocol == Protocol::Resp3)];
         if last.as_ref().is_none_or(|last| last.bytes() != body) {
-            *last = blobs.builder(body.len()).ok().map(|mut builder| {
+            let builder = room::take(body.len()).then(|| blobs.builder(body.len()).ok()).flatten();
+            *last = builder.map(|mut builder| {
                 builder.extend(body);
                 builder.freeze()
             });

@@ -281,8 +281,9 @@ impl RespServer {
 
     /// Completes a multi-shard operation that this shard coordinates, and replies to its client.
     fn finish<D: Driver>(&mut self, cx: &mut Context<'_, D>, started: StartedOperation) {
-        let StartedOperation { operation, client, conn: key, silent, specs, watch, timer, tap } =
-            started;
+        let StartedOperation {
+            operation, client, conn: key, silent, specs, watch, timer, tap, ..
+        } = started;
         if operation.parts() >= MANY_PARTS {
             self.stats.large_operations.add(1);
         }

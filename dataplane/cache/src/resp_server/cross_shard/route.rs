@@ -10,13 +10,14 @@ use std::sync::Arc;
 
 use driver::{ConnKey, Driver};
 use shards::command::{
-    self, Admission, Args, CommandSpec, CommandTarget, ConnStats, Flags, Flow, Group, OperationTap,
-    OperationTimer, OwnedArgs, ReadTarget, RequestPolicy, Shard, command_target, dispatch,
-    each_slot, home_of_one_key, learn_script, needs_whole_shard, script_context,
+    self, Admission, Args, CommandError, CommandSpec, CommandTarget, ConnStats, Flags, Flow, Group,
+    OperationTap, OperationTimer, OwnedArgs, ReadTarget, RequestPolicy, Shard, command_target,
+    dispatch, each_slot, home_of_one_key, learn_script, needs_whole_shard, script_context,
 };
 use shards::ids::{DbId, ShardId};
 use shards::multi_shard::{Destination, MultiShardOp, OpStart, ScriptContext, Step};
 use shards::reply_queue::Seq;
+use shards::room::Reservation;
 use shards::session::{ReplyMode, Session};
 use shards::time::Now;
 use store::KeyHash;
@@ -551,7 +552,13 @@ impl<D: Driver> RequestContext<'_, D> {
     }
 
     /// Adds an admitted command or transaction to a group. Returns `false` if it has several steps.
-    fn join_group(&mut self, spec: &'static CommandSpec, args: &Args<'_>, is_silent: bool) -> bool {
+    fn join_group(
+        &mut self,
+        spec: &'static CommandSpec,
+        args: &Args<'_>,
+        is_silent: bool,
+        reservation: &mut Reservation,
+    ) -> bool {
         let Self { shard, cross, handles, conn, now, .. } = self;
         let (shard, session) = (&**shard, &mut conn.session);
         if !may_join_group(shard, session) {
@@ -559,6 +566,7 @@ impl<D: Driver> RequestContext<'_, D> {
         }
         if let Some(to) = Destination::each_key(spec, args) {
             let group = cross.begin_operation((shard, handles), session, spec.may_write(), *now);
+            group.reservation.merge(std::mem::take(reservation));
             group.push((shard, session), to, (spec, args), None, is_silent);
             if spec.may_write() && handles[0].awaited_keys.matches(shard, spec, args) {
                 group.seal();
@@ -581,6 +589,7 @@ impl<D: Driver> RequestContext<'_, D> {
         };
         let writes = transaction.queue.iter().any(|(spec, _)| !spec.flags.has(Flags::READONLY));
         let group = cross.begin_operation((shard, handles), session, writes, *now);
+        group.reservation.merge(std::mem::take(reservation));
         group.push_transaction((shard, session), spec, &transaction, is_silent);
 
         let awaited = &handles[0].awaited_keys;
@@ -606,9 +615,20 @@ impl<D: Driver> RequestContext<'_, D> {
         if is_exec && self.shard.has_hooks {
             command::recheck_transaction(self.shard, &mut self.conn.session, &self.node, self.now);
         }
-        let refused =
+        let mut refused =
             is_exec.then(|| command::refuse_exec(self.shard, &self.conn.session, self.now));
-        if !matches!(refused, Some(Some(_))) && self.join_group(spec, args, silent) {
+
+        let mut reservation = Reservation::default();
+        if !matches!(refused, Some(Some(_))) {
+            match command::reserve_for_operation(self.shard, &self.conn.session, spec, args) {
+                Ok(reserved) => reservation = reserved,
+                Err(error) if is_exec => refused = Some(Some(error)),
+                Err(error) => return self.refuse_operation(&error, silent),
+            }
+        }
+        if !matches!(refused, Some(Some(_)))
+            && self.join_group(spec, args, silent, &mut reservation)
+        {
             return Routed::Operation;
         }
         let has_long_script = is_exec && self.runs_long_script(spec, args);
@@ -661,10 +681,30 @@ impl<D: Driver> RequestContext<'_, D> {
             self.cross.scripts.push((number, self.now.mono));
         }
         let conn = self.conn.key;
-        let started =
-            StartedOperation { operation, client, conn, silent, specs, watch, timer, tap };
+        let started = StartedOperation {
+            operation,
+            client,
+            conn,
+            silent,
+            specs,
+            watch,
+            timer,
+            tap,
+            _reservation: reservation,
+        };
         self.queue_first_step(number, started, step);
         Routed::Operation
+    }
+
+    #[cold]
+    fn refuse_operation(&mut self, error: &CommandError, is_silent: bool) -> Routed {
+        let text = error.text();
+
+        self.shard.stats.count_error(&text);
+        if !is_silent {
+            self.conn.reply.error(text.as_bytes());
+        }
+        Routed::Done(Flow::Done)
     }
 
     /// Checks whether the shard may run a command now. If not, the client gets the error.

@@ -4,7 +4,7 @@
 
 use driver::Driver;
 use replication::millis;
-use shards::room::STEP_BYTES;
+use shards::room::{self, STEP_BYTES};
 use shards::time::Nanos;
 
 use crate::resp_server::RespServer;
@@ -15,6 +15,9 @@ use crate::shard::Context;
 const EVICTIONS_PER_TURN: usize = 128;
 /// How long eviction makes room after a refused write.
 const REFUSAL_TIME: Nanos = millis(100);
+/// How long writers wait for a large command that has claimed the rest of the room. It has allocated its
+/// memory by then, and may run for any time.
+const CLAIM_TIMEOUT: Nanos = millis(500);
 
 /// The progress of eviction, as of the last event loop iteration.
 #[derive(Debug, Default)]
@@ -26,6 +29,10 @@ pub(in crate::resp_server) struct EvictionProgress {
     resume_below: Option<u64>,
     /// Whether writers wait until evicted keys have returned their memory to the node.
     awaits_room: bool,
+    /// Whether writers wait for work that has claimed the rest of the room.
+    awaits_claim: bool,
+    /// The time since which the rest of the room has been claimed.
+    claimed_since: Option<Nanos>,
     /// A write that has been refused, while eviction makes room for the next of its size.
     refused: Option<RefusedWrite>,
 }
@@ -40,7 +47,13 @@ impl EvictionProgress {
     /// Whether eviction lags behind writes, so that a connection must pause after each write until
     /// it catches up.
     pub(in crate::resp_server) fn is_behind(&self) -> bool {
-        self.resume_below.is_some() || self.awaits_room
+        self.resume_below.is_some() || self.awaits_room || self.awaits_claim
+    }
+
+    #[inline]
+    fn follow_claims(&mut self, now: Nanos) {
+        self.claimed_since = room::is_all_claimed().then(|| self.claimed_since.unwrap_or(now));
+        self.awaits_claim = self.claimed_since.is_some_and(|at| now.since(at) < CLAIM_TIMEOUT);
     }
 }
 
@@ -56,6 +69,7 @@ impl RespServer {
     #[inline(never)]
     fn step_eviction<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         self.eviction.has_work = cx.shard.evict_excess(EVICTIONS_PER_TURN, cx.now);
+        self.follow_claims(cx);
         self.ask_for_room(cx);
 
         let used = cx.shard.eviction_backlog();
@@ -68,6 +82,16 @@ impl RespServer {
                     self.resume_writers(cx);
                 }
             }
+        }
+    }
+
+    /// Keeps small writes, which never claim, out of the room that a large command has claimed.
+    fn follow_claims<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let awaited = self.eviction.awaits_claim;
+
+        self.eviction.follow_claims(cx.now.mono);
+        if awaited && !self.eviction.is_behind() {
+            self.resume_writers(cx);
         }
     }
 

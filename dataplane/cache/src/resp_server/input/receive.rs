@@ -191,6 +191,9 @@ impl RespServer {
         self.run_batch(cx);
         let Some(conn) = self.conns.get(key).filter(|conn| conn.is_open()) else { return };
         if let Some(chunk) = conn.input.backlog.pop() {
+            if !conn.input.has_room_for(chunk.len()) {
+                self.batch.discard_request(conn);
+            }
             conn.input.append(&mut self.pool, &chunk);
         }
         if conn.input.held() as u64 > cx.shard.settings.client_query_buffer_limit {

@@ -182,6 +182,7 @@ impl Exports<'_> {
             watch: Vec::new(),
             timer: None,
             tap: None,
+            _reservation: shards::room::Reservation::default(),
         };
         cross.operations.insert(id.number, Box::new(started));
         cross.steps.push_back((id.number, step));

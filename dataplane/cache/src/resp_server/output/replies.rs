@@ -61,12 +61,11 @@ impl Replies<'_> {
         if conn.reply.bytes.capacity() == 0 {
             conn.reply.bytes = self.pool.take();
         }
-        let readdressed = match part.bytes.first() {
+        let mut readdressed = match part.bytes.first() {
             Some(b'-' | b'!') => self.slots.redirect_for(part.bytes, &conn.session),
             _ => None,
         };
-        let part =
-            readdressed.as_ref().map_or(part, |bytes| EncodedReply { bytes, blobs: Vec::new() });
+        let part = readdressed.as_deref_mut().map_or(part, EncodedReply::from);
         let is_none =
             part.bytes.is_empty() && !reply_to.silent && !conn.session.protocol.is_memcached();
         let part = if reply_to.silent { EncodedReply::default() } else { part };
@@ -110,10 +109,10 @@ impl Replies<'_> {
         cx: &mut Context<'_, D>,
         client: RemoteConn,
         to: ReplyTo,
-        reply: Reply,
+        mut reply: Reply,
     ) {
         if client.shard == cx.shard.id {
-            self.fill_late(to, EncodedReply { bytes: &reply.bytes, blobs: reply.blobs });
+            self.fill_late(to, EncodedReply { bytes: &mut reply.bytes, blobs: reply.blobs });
         } else if let Some(mesh) = &mut cx.mesh {
             let reply = mesh.packer().reply(reply);
             mesh.post(client.shard, message::Message::DeferredReply(to, reply));

@@ -88,6 +88,12 @@ impl Uring {
                 if id < RECEIVE_BUFFERS { &mut self.buffers } else { &mut self.bulk_buffers };
             ring.give_unless_retained(id);
         }
+        if self.starved.lacks_ordinary_buffers() {
+            self.buffers.grow();
+        }
+        if self.starved.lacks_bulk_buffers() {
+            self.bulk_buffers.grow();
+        }
         for ring in [&mut self.buffers, &mut self.bulk_buffers] {
             ring.take_back();
             ring.publish();

@@ -12,16 +12,21 @@ use std::ptr::NonNull;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU16, Ordering};
 
+use base::room::{self, Need};
 use io_uring::Submitter;
 use io_uring::types::BufRingEntry;
-use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous, munmap};
+use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous, munmap};
+
+/// A ring that must ask for room begins with its buffers divided by this, and grows by as many.
+const GROWTH_STEPS: u16 = 8;
 
 /// When the receive buffers of a driver get their memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BufferPages {
     /// At the start, so that no request waits for a page fault.
     Prefaulted,
-    /// When they are first used, so that an idle shard has none.
+    /// When they are first used, so that an idle shard has none. The kernel fills a buffer without
+    /// asking for room, so unless that is ample, it gets only a few until they run out.
     OnDemand,
 }
 
@@ -65,8 +70,6 @@ struct Storage {
     leaked: Cell<bool>,
     /// For each buffer, the number of [`RingShare`] references to it.
     shares: Box<[Cell<u32>]>,
-    /// Maximum number of retained buffers.
-    max_retained: usize,
     /// Number of retained buffers.
     retained: Cell<usize>,
     /// Retained buffers whose last reference has been dropped, and that can go back to the kernel.
@@ -170,6 +173,8 @@ pub(super) struct BufferRing {
     descriptors: Mapping,
     storage: Rc<Storage>,
     count: u16,
+    /// Number of buffers in circulation. The others have never been given to the kernel.
+    provided: u16,
     size: usize,
     tail: u16,
     /// For each buffer, whether we hold it instead of the kernel.
@@ -201,7 +206,6 @@ impl BufferRing {
             size,
             leaked: Cell::new(false),
             shares: (0..count).map(|_| Cell::new(0)).collect(),
-            max_retained: usize::from(count) / 2,
             retained: Cell::new(0),
             free: RefCell::new(Vec::with_capacity(count.into())),
             leases: Cell::new(0),
@@ -217,21 +221,46 @@ impl BufferRing {
             )?;
         }
         let in_use = (0..count).map(|_| false).collect();
+        let is_ample = room::current().is_none_or(|room| room.free > room::AMPLE_BYTES);
+        let provided =
+            if is_ample || pages == BufferPages::Prefaulted { count } else { count / GROWTH_STEPS };
+
         let mut ring = Self {
             descriptors,
             storage,
             count,
+            provided,
             size,
             tail: 0,
             in_use,
             has_new_lease: false,
             leased: Vec::with_capacity(count.into()),
         };
-        for id in first..first + count {
+        for id in first..first + provided {
             ring.give(id);
         }
         ring.publish();
         Ok(ring)
+    }
+
+    /// Puts more buffers into circulation, if there are any and the node can spare their memory.
+    #[cold]
+    pub(super) fn grow(&mut self) {
+        let added = (self.count / GROWTH_STEPS).min(self.count - self.provided);
+        let bytes = usize::from(added) * self.size;
+        if added == 0 || !room::has(Need::Spare, bytes) {
+            return;
+        }
+
+        let first = self.storage.first + self.provided;
+        self.provided += added;
+        (first..first + added).for_each(|id| self.give(id));
+
+        // The pages must count as used from now on, although short messages touch only a few.
+        let start = self.storage.mapping.start.as_ptr().cast();
+        let len = usize::from(self.provided) * self.size;
+        // SAFETY: within the mapping, and changes no content. After a failure the pages come later.
+        let _ = unsafe { madvise(start, len, Advice::LinuxPopulateWrite) };
     }
 
     /// Marks a buffer as in use, after a completion has handed it to us.
@@ -244,7 +273,7 @@ impl BufferRing {
         let storage = &self.storage;
         let shares = &storage.shares[storage.place(id)];
         assert!(self.in_use[storage.place(id)] && shares.get() == 0, "a buffer is retained once");
-        if storage.retained.get() >= storage.max_retained {
+        if storage.retained.get() >= usize::from(self.provided) / 2 {
             return None;
         }
         storage.retained.set(storage.retained.get() + 1);

@@ -22,7 +22,15 @@ pub(super) struct StarvedReceives {
 
 impl StarvedReceives {
     pub(super) fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.failed_again.is_empty() && self.bulk.is_empty()
+        !self.lacks_ordinary_buffers() && !self.lacks_bulk_buffers()
+    }
+
+    pub(super) fn lacks_ordinary_buffers(&self) -> bool {
+        !self.waiting.is_empty() || !self.failed_again.is_empty()
+    }
+
+    pub(super) fn lacks_bulk_buffers(&self) -> bool {
+        !self.bulk.is_empty()
     }
 
     pub(super) fn push(&mut self, key: ConnKey, kind: StarvationKind) {

@@ -74,6 +74,7 @@ impl Storage {
     /// Reserves address space for `capacity` bytes. Memory is committed when it is written.
     fn new(capacity: usize) -> Result<Self, OutOfMemory> {
         if capacity > MAPPED_FROM {
+            base::audit::allocated(capacity);
             return Self::mapped(capacity);
         }
         let mut bytes = Vec::new();

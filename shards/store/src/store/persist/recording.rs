@@ -99,7 +99,7 @@ impl Store {
         let (slot, part) = (key.at.slot, Part::FieldsRemoved);
         Record::Part { db, slot, key: key.bytes, part, items: &items }.encode(&mut record);
         if let Some(recorder) = self.recorder_of(slot) {
-            recorder.record_encoded(slot, &record, 1);
+            recorder.record_encoded(slot, &mut record, 1);
         }
     }
 

@@ -129,7 +129,7 @@ impl Store {
         if outcome.is_ok()
             && let Some(recorder) = self.recorder_of(slot)
         {
-            recorder.record_encoded(slot, &parts, changes);
+            recorder.record_encoded(slot, &mut parts, changes);
         }
         self.parts = parts;
         outcome

@@ -1,0 +1,66 @@
+//! Asks for room while the body of a job request arrives, and for the copies that handling it makes.
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::StatusCode;
+use axum::middleware::Next;
+use axum::response::Response;
+use base::room::{self, Need, Reservation, STEP_BYTES};
+use http_body_util::BodyExt;
+use jobs::MAX_TASK_REQUEST_BYTES;
+
+use super::jobs::rejection;
+
+/// The copies of a body until the scheduler has counted its tasks: parsed, packed, and for the log.
+const COPIES: usize = 4;
+
+/// Rejects a long request with 429 if the node has no room for it. A short one always passes, so that
+/// the tasks of a full node can be deleted.
+pub(super) async fn ask_for_room(request: Request, next: Next) -> Response {
+    let (head, body) = request.into_parts();
+
+    let bytes = match receive(body).await {
+        Ok(Some(bytes)) => bytes,
+        Ok(None) => return no_room(),
+        Err(error) => {
+            let message = format!("Failed to buffer the request body: {error}");
+            return rejection(StatusCode::BAD_REQUEST, message);
+        }
+    };
+
+    let reservation = match bytes.len() {
+        STEP_BYTES..=MAX_TASK_REQUEST_BYTES => Reservation::new(Need::Work, COPIES * bytes.len()),
+        _ => Some(Reservation::default()),
+    };
+    let Some(_reservation) = reservation else { return no_room() };
+
+    next.run(Request::from_parts(head, Body::from(bytes))).await
+}
+
+/// Reads a body until it ends or exceeds the limit, which the handler reports. `None` if it does not fit.
+async fn receive(mut body: Body) -> Result<Option<Vec<u8>>, axum::Error> {
+    let mut kept = Some(Vec::new());
+    let mut len = 0;
+
+    // The rest of a rejected body is read, too, so that the client gets the response and no reset.
+    while len <= MAX_TASK_REQUEST_BYTES
+        && let Some(frame) = body.frame().await
+    {
+        let Ok(data) = frame?.into_data() else { continue };
+        len += data.len();
+
+        kept.take_if(|_| len >= STEP_BYTES && !room::has(Need::Work, len));
+        if let Some(kept) = &mut kept {
+            kept.extend_from_slice(&data);
+        }
+    }
+    Ok(kept)
+}
+
+fn no_room() -> Response {
+    let message = "the node has no memory left for a request of this size; \
+        `corelane status --budgets` shows its use";
+
+    jobs::TASK_MEMORY.count_refusal(None, None);
+    rejection(StatusCode::TOO_MANY_REQUESTS, message.into())
+}
