@@ -59,6 +59,9 @@ pub struct Subscriber {
     pub connection: u64,
 }
 
+/// Payloads of at least this size are shared between the subscribers of a shard instead of copied.
+pub const SHARED_PAYLOAD_BYTES: usize = 16 << 10;
+
 /// A published message.
 #[derive(Clone, Debug)]
 pub struct Publication {
@@ -76,7 +79,7 @@ pub struct Publication {
     /// For a keyspace notification, the shard that owns the key. Where each shard has its own Redis
     /// Cluster port, only clients of that shard's port get the notification. `None` reaches all ports.
     pub key_owner: Option<ShardId>,
-    /// The room for the copies that the subscribers' shards make of a long message.
+    /// The room for the copies that the subscribers' shards make, if those are many or long.
     pub reservation: Option<Arc<Reservation>>,
 }
 

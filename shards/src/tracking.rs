@@ -8,12 +8,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use base::room::{self, Need, STEP_BYTES};
 use store::heap;
 use store::pace;
 
 use crate::effects::Notice;
 use crate::ids::ClientId;
 use crate::reply::{Protocol, Reply};
+
+/// The approximate memory of a tracked key besides its name.
+const KEY_OVERHEAD_BYTES: usize = 200;
 
 /// Maximum bytes of key names in one shard's tracking table. Beyond that, keys are invalidated to
 /// make room.
@@ -114,6 +118,8 @@ pub struct Tracking {
     key_bytes: usize,
     /// Number of (key, client) pairs in `readers`.
     items: usize,
+    /// The estimated growth of `readers` since the table has last asked for room.
+    unasked_bytes: usize,
     broadcasts: BTreeMap<Box<[u8]>, Broadcast>,
     /// The connection number of each client of this shard that is the target of a CLIENT TRACKING
     /// REDIRECT.
@@ -187,6 +193,8 @@ impl Tracking {
         pace::lookup();
 
         let Some(readers) = self.readers.get_mut(key) else {
+            self.unasked_bytes += key.len() + KEY_OVERHEAD_BYTES;
+
             // The insertion is a second lookup.
             pace::lookup();
             self.key_bytes += key.len();
@@ -204,8 +212,28 @@ impl Tracking {
         self.items += readers.len();
     }
 
-    /// Invalidates keys until the table has at most `max_keys`; 0 is no limit.
+    /// Takes back the table's latest growth if the node has no room for it.
+    #[cold]
+    fn ask_for_room(&mut self, notices: &mut Vec<Notice>) {
+        let mut excess = std::mem::take(&mut self.unasked_bytes);
+        if room::has(Need::Buffer, STEP_BYTES) {
+            return;
+        }
+
+        while excess > 0
+            && let Some(key) = self.readers.keys().next().cloned()
+        {
+            excess = excess.saturating_sub(key.len() + KEY_OVERHEAD_BYTES);
+            self.invalidate_readers(&key, None, notices);
+        }
+    }
+
+    /// Invalidates keys until the table has at most `max_keys`, and fits the node; 0 is no limit.
     pub(crate) fn shrink(&mut self, max_keys: u64, notices: &mut Vec<Notice>) {
+        if self.unasked_bytes >= STEP_BYTES {
+            self.ask_for_room(notices);
+        }
+
         while (max_keys > 0 && self.readers.len() as u64 > max_keys
             || self.key_bytes > MAX_TABLE_BYTES)
             && let Some(key) = self.readers.keys().next().cloned()

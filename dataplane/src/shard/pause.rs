@@ -26,6 +26,7 @@ use shards::command::Shard;
 use shards::ids::ShardId;
 use shards::partition::Partition;
 use shards::quota;
+use shards::room::{self, Need};
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
 
@@ -38,6 +39,8 @@ use super::{CacheHandle, ShardHandle};
 const MAX_BACKLOG_BYTES: usize = 64 << 20;
 /// The lower bound of that limit with a budget for clients: what one poll may receive anyway.
 const MIN_BACKLOG_BYTES: usize = 4 << 20;
+/// A longer backlog grows only while the node has room for another poll.
+const UNASKED_BACKLOG_BYTES: usize = 256 << 10;
 /// The backlog takes at most one part in this many of a shard's share of that budget.
 const BUDGET_DIVISOR: usize = 4;
 /// The part of a long turn that still counts against the timeouts of Lua filters. A shard that is
@@ -243,8 +246,14 @@ impl<D: Driver> SharedFront<D> {
     fn can_pause(&self) -> bool {
         self.state.try_borrow_mut().is_ok()
             && !self.limiter.is_in_use()
-            && (self.driver.can_poll(MIN_BACKLOG_BYTES)
-                || self.driver.can_poll(self.max_backlog_bytes()))
+            && (self.driver.can_poll(UNASKED_BACKLOG_BYTES) || self.may_extend_backlog())
+    }
+
+    fn may_extend_backlog(&self) -> bool {
+        let is_within_limit = self.driver.can_poll(MIN_BACKLOG_BYTES)
+            || self.driver.can_poll(self.max_backlog_bytes());
+
+        is_within_limit && room::has(Need::Work, MIN_BACKLOG_BYTES)
     }
 
     /// The current limit of the backlog. This reads a gauge of each shard.

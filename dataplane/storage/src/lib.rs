@@ -17,6 +17,7 @@ pub mod bulk;
 pub mod delay;
 pub mod directory;
 pub mod disk;
+mod element_room;
 mod group_commit;
 mod headers;
 pub mod host;

@@ -104,12 +104,15 @@ fn charge(bytes: usize) {
     let balance = BALANCE.get().saturating_sub_unsigned(bytes);
     BALANCE.set(balance);
 
+    if balance >= -TOLERANCE_BYTES {
+        return;
+    }
+
     // Another thread may have asked, for an operation that runs on several shards.
-    if balance < -TOLERANCE_BYTES
-        && balance.saturating_add_unsigned(crate::room::claimed_elsewhere()) < -TOLERANCE_BYTES
+    BALANCE.set(0);
+    if balance.saturating_add_unsigned(crate::room::claimed_elsewhere()) < -TOLERANCE_BYTES
         && let Some(report) = REPORTER.get()
     {
-        BALANCE.set(0);
         exempt(|| report(balance.unsigned_abs()));
     }
 }

@@ -6,7 +6,7 @@
 #![forbid(unsafe_code)]
 
 use base::room::{self, Need, Reservation, STEP_BYTES};
-use store::Key;
+use store::{Blob, Key};
 
 use super::connection::transaction;
 use super::{Args, CommandError, CommandSpec, Context, Flags, Group, RequestPolicy, Shard};
@@ -30,6 +30,26 @@ pub(super) fn ask(bytes: usize) -> Result<(), CommandError> {
     } else {
         Err(CommandError::NoRoom)
     }
+}
+
+/// The memory of the copies of a request's large arguments, except for those that its command asks for.
+/// Keys, names and members to remove go into the journal, notifications, logs and other shards.
+pub fn incidental_copy_bytes(spec: &CommandSpec, args: &Args<'_>) -> usize {
+    const KEY_COPIES: usize = 6;
+    const OTHER_COPIES: usize = 3;
+
+    if !spec.takes(args.len()) {
+        return 0;
+    }
+
+    let asks_for_values = spec.flags.has(Flags::DENYOOM)
+        || spec.group == Group::Scripting
+        || spec.request_policy == RequestPolicy::Channel
+        || spec.flags.has(Flags::READONLY) && spec.keys.first > 0;
+    let value_copies = if asks_for_values { 0 } else { OTHER_COPIES };
+    let key_bytes: usize = spec.keys.of(args).filter_map(|n| args.blob(n)).map(Blob::len).sum();
+
+    KEY_COPIES * key_bytes + value_copies * args.large_value_bytes().saturating_sub(key_bytes)
 }
 
 /// The room for a command or transaction on several shards, which they use in later turns.

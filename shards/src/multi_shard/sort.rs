@@ -8,6 +8,7 @@
 
 #![forbid(unsafe_code)]
 
+use base::room;
 use store::pace;
 
 use crate::command::sort::{self, Column, FetchBudget, Options, Phase};
@@ -21,6 +22,11 @@ use super::merge;
 use super::split::Parts;
 use super::staged::StageOutcome;
 use super::sub_command::{SubCommand, SubReply, Work};
+
+/// The elements are parsed, collected, and sent to the shards as the names of keys.
+const COPIES_OF_ELEMENTS: usize = 4;
+/// The result is encoded, and may be sent to the shard that stores it.
+const COPIES_OF_RESULT: usize = 2;
 
 #[derive(Clone, Copy, Debug)]
 enum Stage {
@@ -138,6 +144,7 @@ impl Sort {
         let options = Options::parse(target.spec, &args, |_, _| Ok(()))?;
         match *stage {
             Stage::Elements => {
+                ask(COPIES_OF_ELEMENTS * replies[0].len())?;
                 *elements = strings(&replies[0]).into_iter().flatten().collect();
                 if let Some(pattern) = options.weights().filter(|_| !elements.is_empty()) {
                     let parts;
@@ -171,6 +178,8 @@ impl Sort {
         if columns.is_empty() {
             columns.push(std::mem::take(elements));
         }
+        ask(COPIES_OF_RESULT * columns.iter().map(Column::memory).sum::<usize>())?;
+
         let values = (0..rows).flat_map(|row| columns.iter().map(move |it| it.get(row)));
         if let Some(destination) = options.destination.map(|n| args.at(n)) {
             let mut request = OwnedArgs::of(&[Phase::Store.name(), destination]);
@@ -183,6 +192,10 @@ impl Sort {
         values.for_each(|value| sort::reply_value(&mut reply, value));
         Ok(StageOutcome::Reply(reply))
     }
+}
+
+fn ask(bytes: usize) -> Result<(), CommandError> {
+    (bytes < room::STEP_BYTES || room::take(bytes)).then_some(()).ok_or(CommandError::NoRoom)
 }
 
 /// Extracts each element's value of one SORT pattern (BY or GET) from the shards' replies.

@@ -8,7 +8,7 @@ use base::room::{self, Need};
 use store::journal::TransferSource;
 use store::pace;
 use store::rdb::Dialect;
-use store::{Copied, EntryCopy, MovedEntry, OutOfMemory, TransferMode};
+use store::{Copied, EntryCopy, MovedEntry, OutOfMemory};
 
 use crate::command::{
     self, ClusterPort, CommandError, CommandSpec, IncrementalOp, NodeApi, OwnedArgs, Shard,
@@ -240,12 +240,9 @@ impl SubCommand {
             Work::Gather { spec, args, remote_keys } => {
                 run_gathered((spec, &args), remote_keys, shard, session, node, now)
             }
-            Work::Take { key, hand_over: true } => SubReply::Taken(shard.store.lift(
-                db,
-                shard.hasher().key(&key),
-                TransferMode::Take,
-                now,
-            )),
+            Work::Take { key, hand_over: true } => {
+                SubReply::Taken(shard.store.lift_if_room(db, shard.hasher().key(&key), now))
+            }
             Work::Take { key, hand_over: false } if !has_room_to_copy(shard, db, &key, now) => {
                 SubReply::Taken(Err(OutOfMemory))
             }

@@ -95,6 +95,10 @@ unsafe fn take_arguments(lua: *mut lua_State) -> bool {
                     }
                 }
                 ffi::LUA_TSTRING => match bytes_at(lua, index) {
+                    Some(bytes) if super::engine::lacks_room_for_copy(bytes.len()) => {
+                        (*current()).killed = Some(super::engine::NO_MEMORY);
+                        return true;
+                    }
                     Some(bytes) => call.push(bytes),
                     None => return false,
                 },

@@ -206,11 +206,14 @@ unsafe fn has_field(lua: *mut lua_State, name: &CStr, kind: c_int) -> bool {
 /// # Safety
 /// As in [`super::api`]; `table` is the stack index of the error table.
 pub(super) unsafe fn count_error(lua: *mut lua_State, table: c_int, text: &[u8]) {
+    /// The statistics read only the error's code, which is its first word.
+    const MAX_COUNTED_BYTES: usize = 1 << 10;
+
     // SAFETY: as above.
     unsafe {
         ffi::lua_pushvalue(lua, table);
         if !has_field(lua, c"ignore_error_stats_update", ffi::LUA_TBOOLEAN) {
-            (*current()).errors.push(text.to_vec());
+            (*current()).errors.push(text[..text.len().min(MAX_COUNTED_BYTES)].to_vec());
         }
     }
 }

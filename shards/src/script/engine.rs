@@ -135,7 +135,7 @@ pub(super) fn is_too_large(bytes: usize) -> bool {
 
 /// Whether the node cannot hold a second copy of a script's buffer of `bytes`.
 #[inline]
-fn lacks_room_for_copy(bytes: usize) -> bool {
+pub(super) fn lacks_room_for_copy(bytes: usize) -> bool {
     const MIN_BYTES: usize = 1 << 20;
 
     bytes >= MIN_BYTES

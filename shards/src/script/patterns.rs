@@ -166,6 +166,10 @@ fn replace(lua: &Lua, arguments: &Arguments<'_>) -> Done {
     let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
     let max = arguments.integer_or(4, text.len() as i64 + 1)?;
     let (pattern, at_start) = anchored(&pattern);
+    if super::engine::lacks_room_for_copy(text.len()) {
+        return Err("not enough memory".into());
+    }
+
     let (mut out, mut at, mut count) = (Vec::with_capacity(text.len()), 0, 0);
     let mut may_go_on = pause;
     let mut matcher = Matcher::new(&text, pattern, &mut may_go_on);

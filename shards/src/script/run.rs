@@ -375,8 +375,10 @@ impl ScriptRun {
         if spec.flags.has(Flags::DENYOOM) {
             self.written_bytes += args.inline_bytes() + WRITE_BYTES;
 
+            // The call is copied on its way to another shard, too.
+            let copied = WRITE_COPIES * (self.written_bytes + args.inline_bytes());
             if self.written_bytes >= room::STEP_BYTES
-                && !room::has(room::Need::Work, WRITE_COPIES * self.written_bytes)
+                && !room::has(room::Need::Work, copied)
                 && self.written_bytes > crate::reply::small_work_bytes()
             {
                 return Err(format!("ERR {NO_MEMORY}"));

@@ -13,6 +13,7 @@ mod inspect;
 pub(crate) mod logging;
 pub(crate) mod manual;
 mod many_shards;
+mod memory_audit;
 mod memory_mixes;
 pub(crate) mod metrics_page;
 pub(crate) mod monitoring;

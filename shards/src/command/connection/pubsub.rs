@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use base::room::{Need, Reservation, STEP_BYTES};
+use base::room::{self, Need, Reservation, STEP_BYTES};
 use store::glob;
 use store::pace;
 
@@ -16,7 +16,7 @@ use crate::command::working_memory::ask;
 use crate::command::{CommandError, CommandSpec, Context, Flags, Shard};
 use crate::effects::Unsubscribed;
 use crate::ids::ShardId;
-use crate::pubsub::{Publication, Subscriber, Topic};
+use crate::pubsub::{Publication, SHARED_PAYLOAD_BYTES, Subscriber, Topic};
 use crate::reply::Protocol;
 use crate::session::{Session, Topics};
 use crate::slot::slot_of;
@@ -159,12 +159,12 @@ pub(crate) fn publish(c: &mut Context<'_>) -> Done {
     let topic = topic_of(c.spec);
     let (channel, payload) = (c.args.at(1), c.args.at(2));
 
-    let mut receivers = 0;
     let len = channel.len() + payload.len();
     if len >= STEP_BYTES && c.shard.published().is_some() {
-        ask((1 + CLUSTER_COPIES) * len)?;
+        ask(CLUSTER_COPIES * len)?;
     }
 
+    let mut receivers = 0;
     if !c.shard.subscriptions.is_empty() {
         ask(len)?;
         let mut message = Publication {
@@ -176,10 +176,13 @@ pub(crate) fn publish(c: &mut Context<'_>) -> Done {
             key_owner: None,
             reservation: None,
         };
-        if len >= STEP_BYTES {
-            message.reservation = Some(Arc::new(reserve_copies(c.shard, &message)?));
+
+        let audience = Audience::of(c.shard, &message);
+        if c.shard.memory_ceiling > 0 && audience.receivers > 0 {
+            message.reservation = reserve_copies(&message, &audience)?;
         }
-        receivers = queue_publication(c.shard, message);
+        receivers = audience.receivers;
+        audience.queue(c.shard, message);
     }
 
     if topic == Topic::Channel {
@@ -189,19 +192,26 @@ pub(crate) fn publish(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// Reserves a copy of the payload for each shard with subscribers, and one of the channel for each
-/// subscriber.
-#[cold]
-fn reserve_copies(shard: &mut Shard, message: &Publication) -> Result<Reservation, CommandError> {
-    let mut receivers = 0;
-    shard.subscriptions.for_each_receiver(message, |_, subscribers| receivers += subscribers.len());
+/// Asks for the room of the copies that deliver a message. That of many is reserved, since other shards
+/// may make them much later.
+fn reserve_copies(
+    message: &Publication,
+    audience: &Audience,
+) -> Result<Option<Arc<Reservation>>, CommandError> {
+    /// The bytes of a delivery besides the channel and the payload.
+    const FRAMING_BYTES: usize = 64;
+    const MIN_RESERVED_BYTES: usize = STEP_BYTES / 8;
 
-    let shards = receivers.min(shard.partition.shards().into());
-    let other_nodes = if shard.published().is_some() { CLUSTER_COPIES } else { 0 };
-    let bytes = (shards + other_nodes) * message.payload.len()
-        + (receivers + shards + other_nodes) * message.channel.len();
+    let is_shared = message.payload.len() >= SHARED_PAYLOAD_BYTES;
+    let copies = if is_shared { audience.shards.len() } else { audience.receivers };
+    let bytes = copies * message.payload.len()
+        + audience.receivers * (FRAMING_BYTES + message.channel.len());
 
-    Reservation::new(Need::Work, bytes).ok_or(CommandError::NoRoom)
+    if bytes < MIN_RESERVED_BYTES {
+        return room::take(bytes).then_some(None).ok_or(CommandError::NoRoom);
+    }
+    let reservation = Reservation::new(Need::Work, bytes).ok_or(CommandError::NoRoom)?;
+    Ok(Some(Arc::new(reservation)))
 }
 
 /// Publishes a keyspace notification about `key`.
@@ -210,39 +220,50 @@ pub(crate) fn publish_key_event(shard: &mut Shard, key: &[u8], channel: &[u8], p
         let (channel, payload) = (channel.into(), payload.into());
         let key_owner = (!shard.settings.broadcasts_key_events)
             .then(|| shard.port_partition().home(slot_of(key)));
-        queue_publication(
-            shard,
-            Publication {
-                topic: Topic::Channel,
-                channel,
-                payload,
-                is_key_event: true,
-                is_direct: false,
-                key_owner,
-                reservation: None,
-            },
-        );
+        let message = Publication {
+            topic: Topic::Channel,
+            channel,
+            payload,
+            is_key_event: true,
+            is_direct: false,
+            key_owner,
+            reservation: None,
+        };
+        Audience::of(shard, &message).queue(shard, message);
     }
 }
 
-/// Queues a message for the shards of its subscribers. Returns the number of subscribers.
-fn queue_publication(shard: &mut Shard, message: Publication) -> usize {
-    let (mut receivers, mut shards) = (0, Vec::new());
-    shard.subscriptions.for_each_receiver(&message, |_, subscribers| {
-        receivers += subscribers.len();
-        let mut next = subscribers.first();
-        while let Some(subscriber) = next {
-            if !shards.contains(&subscriber.shard) {
-                shards.push(subscriber.shard);
+/// The subscribers of a message.
+struct Audience {
+    receivers: usize,
+    shards: Vec<ShardId>,
+}
+
+impl Audience {
+    fn of(shard: &Shard, message: &Publication) -> Self {
+        let mut receivers = 0;
+        let mut shards = Vec::new();
+
+        shard.subscriptions.for_each_receiver(message, |_, subscribers| {
+            receivers += subscribers.len();
+            let mut next = subscribers.first();
+            while let Some(subscriber) = next {
+                if !shards.contains(&subscriber.shard) {
+                    shards.push(subscriber.shard);
+                }
+                let last = Subscriber { connection: u64::MAX, ..*subscriber };
+                next = subscribers.range(last..).find(|other| other.shard != last.shard);
             }
-            let last = Subscriber { connection: u64::MAX, ..*subscriber };
-            next = subscribers.range(last..).find(|other| other.shard != last.shard);
-        }
-    });
-    if receivers > 0 {
-        shard.effects.publish.push((message, shards));
+        });
+        Self { receivers, shards }
     }
-    receivers
+
+    /// Queues the message for the shards of its subscribers.
+    fn queue(self, shard: &mut Shard, message: Publication) {
+        if self.receivers > 0 {
+            shard.effects.publish.push((message, self.shards));
+        }
+    }
 }
 
 /// Lists the active channels that this shard owns, like one node of a Redis Cluster.

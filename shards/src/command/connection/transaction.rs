@@ -58,7 +58,11 @@ pub(crate) fn queue(
         return refuse("ERR the transaction is too large: at most 1 GiB may be queued".into());
     }
     // EXEC copies the queue once more, into the journal or to other shards.
-    if queued >= room::STEP_BYTES && !transaction.refused && !room::take(2 * args.memory()) {
+    let has_room = |queue: &Vec<_>| {
+        let moved = if queue.len() == queue.capacity() { size_of_val(&queue[..]) } else { 0 };
+        room::take(2 * (args.memory() + moved))
+    };
+    if queued >= room::STEP_BYTES && !transaction.refused && !has_room(&transaction.queue) {
         shard.stats.refused_client_memory.add(1);
         stats.count_error(CommandError::NO_ROOM);
         transaction.abort();

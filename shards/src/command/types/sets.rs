@@ -93,13 +93,19 @@ pub(crate) fn spop(c: &mut Context<'_>) -> Done {
     c.change_and_reply(key, |set: &mut Change<'_, Set>, reply| {
         let ranks = Pick::Different(count.unwrap_or(1)).ranks(set.view().len(), rng)?;
         let all = set.view();
-        if ranks.len() > 1 {
+        let is_single = ranks.len() == 1;
+        if !is_single {
             let members = ranks.iter().filter_map(|rank| all.nth(*rank));
             ask(members.map(|member| copies * member.len() + ELEMENT_BYTES).sum())?;
         }
 
-        let picked: Vec<Box<[u8]>> =
-            ranks.into_iter().filter_map(|rank| all.nth(rank)).map(|it| Box::from(&*it)).collect();
+        let mut picked: Vec<Box<[u8]>> = Vec::with_capacity(ranks.len());
+        for member in ranks.into_iter().filter_map(|rank| all.nth(rank)) {
+            if is_single {
+                ask(copies * member.len())?;
+            }
+            picked.push(Box::from(&*member));
+        }
         match (count, picked.first()) {
             (None, None) => reply.null(),
             (None, Some(member)) => reply.bulk(member),

@@ -98,7 +98,7 @@ impl ReplyBuffer {
     fn move_next(&mut self, unpacker: FromThread<'_>, out: &mut Reply) {
         let start = self.taken + HEADER_BYTES;
         let offset = out.bytes.len();
-        pace::transfer(&mut out.bytes, self.take());
+        base::audit::exempt(|| pace::transfer(&mut out.bytes, self.take()));
 
         if self.taken - self.discarded >= pace::DISCARDED_BYTES {
             pace::discard(&mut self.bytes, self.discarded..self.taken);

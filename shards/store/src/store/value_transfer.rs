@@ -161,6 +161,32 @@ impl Store {
         lift: TransferMode,
         now: Now,
     ) -> Result<Option<Box<MovedEntry>>, OutOfMemory> {
+        self.lift_if(db, key, lift, now, |_| true)
+    }
+
+    /// Like [`Store::lift`] of a client's command, which asks for room if a string must be copied.
+    ///
+    /// # Errors
+    /// Fails without a change if there is no room or memory for a copy.
+    pub fn lift_if_room(
+        &mut self,
+        db: DbId,
+        key: Key<'_>,
+        now: Now,
+    ) -> Result<Option<Box<MovedEntry>>, OutOfMemory> {
+        let has_room = |len| len < room::STEP_BYTES || room::take(len);
+
+        self.lift_if(db, key, TransferMode::Take, now, has_room)
+    }
+
+    fn lift_if(
+        &mut self,
+        db: DbId,
+        key: Key<'_>,
+        lift: TransferMode,
+        now: Now,
+        may_copy: fn(usize) -> bool,
+    ) -> Result<Option<Box<MovedEntry>>, OutOfMemory> {
         let Some(mut lifted) = self.lift_here(db, key, lift, now)? else { return Ok(None) };
         if let MovedValue::Blob(blob) = lifted.value {
             // The entry and `blob` are two holders. Any more are other keys or pending replies.
@@ -168,6 +194,7 @@ impl Store {
             let taken = if alone { self.db_mut(db, key.at.slot).take_held(key) } else { None };
             lifted.value = MovedValue::Blob(match taken {
                 Some(_) => blob,
+                None if !may_copy(blob.len()) => return Err(OutOfMemory),
                 None => BlobSource(self.memory.clone()).copy(&blob)?,
             });
         }

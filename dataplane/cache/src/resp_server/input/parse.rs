@@ -4,12 +4,14 @@
 
 use driver::ConnKey;
 use driver::conn::Pool;
-use shards::command::{Args, CommandSpec, Flags, Group, Shard, Span, large_request};
+use shards::command::{
+    Args, CommandSpec, Flags, Group, Shard, Span, incidental_copy_bytes, large_request,
+};
 use shards::room;
 use shards::settings::Settings;
 use store::{BlobSource, EntryHint, KeyHash};
 
-use super::input_buffer::Large;
+use super::input_buffer::{Input, Large};
 use crate::resp::{ParserLimits, Step};
 use crate::resp_server::conn::{Conn, Gate, Reason};
 use crate::resp_server::execute::batch::{Batch, BatchEntry, Fault, Source};
@@ -135,7 +137,10 @@ impl RequestParser<'_> {
         }
 
         let step = match input.parser.any_request(bytes, limits, &mut input.spans) {
-            Ok(Step::Request { end }) if !has_room_for_names(bytes, &input.spans) => {
+            Ok(Step::Request { end })
+                if !has_room_for_names(bytes, &input.spans)
+                    || !input.blobs.is_empty() && !self.has_room_for_copies(bytes, input) =>
+            {
                 input.spans = Vec::new();
                 input.blobs = Vec::new();
                 Ok(Step::discarded(end))
@@ -166,6 +171,17 @@ impl RequestParser<'_> {
             Err(fault) => self.batch.put_fault(conn, Fault::Protocol(fault), origin),
         }
         true
+    }
+
+    /// Whether the node has room for the copies of the large arguments of the request in `input`.
+    #[cold]
+    fn has_room_for_copies(&mut self, bytes: &[u8], input: &Input) -> bool {
+        let name = input.spans.first().filter(|name| **name != Span::ELSEWHERE);
+        let spec = name.and_then(|name| self.batch.last_command.find(bytes, *name));
+
+        let args = Args::new(bytes, &input.spans, &input.blobs);
+        let copied = spec.map_or(0, |spec| incidental_copy_bytes(spec, &args));
+        copied < room::STEP_BYTES || room::take(copied)
     }
 
     /// Adds a parsed request to the batch. Its arguments are the batch's spans from `first_span`

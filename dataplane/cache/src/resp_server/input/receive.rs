@@ -146,7 +146,8 @@ impl RespServer {
         let is_full =
             !conn.is_open() && input.large.is_none() && input.unread.len() > UNREAD_CREDIT;
         if is_full || !input.backlog.is_empty() {
-            if conn.input.backlog.push(bytes) {
+            // The bytes cannot be refused. One poll bounds them, and then the client is paused.
+            if shards::audit::exempt(|| conn.input.backlog.push(bytes)) {
                 conn.stall.last_progress = cx.now.mono;
             }
             self.limit_input(cx, key);

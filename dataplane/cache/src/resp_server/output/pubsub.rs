@@ -8,7 +8,7 @@
 use driver::conn::{Pool, SendList};
 use driver::{ConnKey, Driver};
 use shards::command::Flags;
-use shards::pubsub::{Publication, Subscriber};
+use shards::pubsub::{Publication, SHARED_PAYLOAD_BYTES, Subscriber};
 use shards::reply::{Protocol, Reply};
 use shards::session::{KEY_EVENT_LINK_NAME, ServerMode, Session};
 use store::pace;
@@ -19,9 +19,7 @@ use crate::resp_server::slow_subscribers::record_bypass;
 use crate::resp_server::{ClientBudget, Message, RespServer};
 use crate::shard::{Context, message};
 
-/// Payloads of at least this size are shared between subscribers instead of copied.
-const SHARED_FROM: usize = 16 << 10;
-/// The same near `maxmemory-clients`. Messages from other shards arrive although their publisher is
+/// Like [`SHARED_PAYLOAD_BYTES`], near `maxmemory-clients`. Messages from other shards arrive although their publisher is
 /// held, so their size matters more than the speed of sending them.
 const SHARED_NEAR_BUDGET_FROM: usize = 128;
 /// A delivery may allocate a reply buffer, which takes as long as copying this many bytes.
@@ -154,7 +152,8 @@ impl Pushes<'_> {
 
     /// Copies a large payload into a shared blob. `None` if it is small or the allocation fails.
     fn shared_payload(&self, publication: &Publication) -> Option<Blob> {
-        let min_len = if self.budget.is_tight() { SHARED_NEAR_BUDGET_FROM } else { SHARED_FROM };
+        let min_len =
+            if self.budget.is_tight() { SHARED_NEAR_BUDGET_FROM } else { SHARED_PAYLOAD_BYTES };
         if publication.payload.len() < min_len {
             return None;
         }

@@ -28,7 +28,7 @@ impl Column {
         self.rows.is_empty()
     }
 
-    pub(super) fn memory(&self) -> usize {
+    pub(crate) fn memory(&self) -> usize {
         self.bytes.len() + self.rows.len() * Self::ROW_BYTES
     }
 
