@@ -149,8 +149,8 @@ run_sanitizer() { tests sanitizer tests/sanitize; }
 run_memory() { tests memory tests/sanitize-memory; }
 
 # Runs the black-box tests with one shard.
-black_box() { # NAME CLASSES
-    CORELANE_TESTS="$2" tests "$1" "${CARGO_TEST[@]}" "${BLACK_BOX_TESTS[@]}" -- --test-threads $AT_ONCE
+black_box() { # NAME CLASSES [FILTER...]
+    CORELANE_TESTS="$2" tests "$1" "${CARGO_TEST[@]}" "${BLACK_BOX_TESTS[@]}" -- --test-threads $AT_ONCE "${@:3}"
 }
 
 run_black-box() { CORELANE_SAMPLE=$CI_SAMPLE black_box black-box "$basic sampled slow external"; }
@@ -200,7 +200,7 @@ run_checked() {
 
 run_release() {
     use_binary release || return
-    black_box release "$EVERY_TEST"
+    black_box release "$EVERY_TEST" --skip memory_audit # only debug assertions bring its allocator
     step "the gaps between polls" "$CARGO_TARGET_DIR/release/corelane-bench" counts --gaps
 }
 

@@ -17,7 +17,6 @@ pub mod bulk;
 pub mod delay;
 pub mod directory;
 pub mod disk;
-mod element_room;
 mod group_commit;
 mod headers;
 pub mod host;

@@ -31,7 +31,6 @@ use store::{ExportId, Store};
 
 use super::bulk::Bulk;
 use super::disk::Disk;
-use super::element_room::ElementRoom;
 use super::log_thread::JournalHandle;
 use super::port::Wake;
 use lock_free::channel::ring::{Receiver, Sender, ring};
@@ -68,7 +67,6 @@ pub struct SnapshotPort {
     seen: u64,
     persistence: Arc<Persistence>,
     walk: Option<Walk>,
-    element_room: ElementRoom,
     /// A buffer for the next chunk.
     spare: Option<Box<Part>>,
     to: Sender<Part>,
@@ -130,9 +128,7 @@ impl SnapshotPort {
     fn take_chunk(&mut self, store: &mut Store, end: Position) -> SnapshotStep {
         let Some(walk) = &mut self.walk else { return SnapshotStep::Idle };
         let max_queued = LONGEST_ELEMENT.affordable(CHUNKS);
-        if !self.to.has_room_beside(CHUNKS - max_queued)
-            || !walk.is_done() && !self.element_room.reserve(LONGEST_ELEMENT.bytes())
-        {
+        if !self.to.has_room_beside(CHUNKS - max_queued) {
             return SnapshotStep::Waiting;
         }
         let mut part = self.spare.take().or_else(|| self.back.pop()).unwrap_or_default();
@@ -153,7 +149,6 @@ impl SnapshotPort {
         part.last = walk.is_done();
         if part.last {
             self.walk = None;
-            self.element_room = ElementRoom::default();
             thread_scheduling::set(TimeSlice::Default);
         }
         let (last, pushed) = (part.last, self.to.push(part));
@@ -191,7 +186,6 @@ impl Snapshots {
                     seen: 0,
                     persistence: persistence.clone(),
                     walk: None,
-                    element_room: ElementRoom::default(),
                     spare: None,
                     to,
                     back,

@@ -117,7 +117,9 @@ pub use types::blocking::{awaited_keys, awaited_kind, resume_blocked, waits_unti
 pub(crate) use types::keys::copy_options;
 pub(crate) use types::sort;
 pub use types::streams::read::{first_attempt, resolve_first_attempt};
-pub use working_memory::{DISCARDED_REQUEST, incidental_copy_bytes, reserve_for_operation};
+pub use working_memory::{
+    DISCARDED_REQUEST, incidental_copy_bytes, needs_reservation, reserve_for_operation,
+};
 
 use base::room;
 use store::Key;

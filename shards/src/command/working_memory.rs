@@ -52,6 +52,14 @@ pub fn incidental_copy_bytes(spec: &CommandSpec, args: &Args<'_>) -> usize {
     KEY_COPIES * key_bytes + value_copies * args.large_value_bytes().saturating_sub(key_bytes)
 }
 
+/// Whether a command on several shards must run alone, since it needs [`reserve_for_operation`].
+#[inline]
+pub fn needs_reservation(shard: &Shard, args: &Args<'_>) -> bool {
+    shard.memory_ceiling > 0
+        && args.inline_bytes() >= STEP_BYTES
+        && args.encoded_len() >= STEP_BYTES
+}
+
 /// The room for a command or transaction on several shards, which they use in later turns.
 ///
 /// # Errors

@@ -16,6 +16,11 @@ const ELEMENTS: usize = VALUE_BYTES / ELEMENT_BYTES;
 /// Pipelines, in which `@` stands for keys of several shards. `VALUE` is one long argument, and
 /// `ELEMENTS`, `KEYS` and `PAIRS` are many short ones.
 const PIPELINES: [&str; 16] = [
+    // The long elements are gone again before the journal is long enough for a snapshot.
+    "HSET f@ field VALUE; HGET f@ field; DEL f@",
+    "SADD m@ VALUE; SMOVE m@ t@ VALUE; SPOP t@",
+    "RPUSH q@ VALUE; LMOVE q@ qa LEFT LEFT; LPOP qa",
+    "XADD x@ * field VALUE; XRANGE x@ - +; DEL x@",
     "SET s@ VALUE; GET s@; RENAME s@ t; COPY t s@ REPLACE; GET s@; APPEND s@ x",
     "RPUSH l@ ELEMENTS; LRANGE l@ 0 -1; SORT l@ ALPHA STORE t; LPOP l@ 1500",
     "HSET h@ PAIRS; HGETALL h@; DUMP h@; RENAME h@ t",
@@ -23,10 +28,6 @@ const PIPELINES: [&str; 16] = [
     "MSET PAIRS; MGET KEYS; EXISTS ELEMENTS; DEL KEYS",
     "MULTI; MSET PAIRS; LRANGE l@ 0 -1; SET s@ VALUE; EXEC",
     "WATCH w; MULTI; MSET PAIRS; MGET KEYS; EXEC",
-    "HSET f@ field VALUE; HSET f@ other 1; HGET f@ field; DEL f@",
-    "SADD m@ VALUE; SMOVE m@ t@ VALUE; SPOP t@",
-    "RPUSH q@ VALUE; LMOVE q@ qa LEFT LEFT; LPOP qa",
-    "XADD x@ * field VALUE; XRANGE x@ - +; DEL x@",
     "PUBLISH news@ VALUE",
     "EVAL return(redis.call('lrange',KEYS[1],0,-1)) 1 l@",
     "EVAL return(redis.call('set',KEYS[1],ARGV[1])) 1 s@ VALUE",

@@ -156,12 +156,6 @@ impl Records {
         pace::extend(&mut self.bytes, records);
     }
 
-    /// Like [`Self::push_encoded`], for `records` that are no longer needed.
-    #[inline]
-    pub(super) fn move_encoded(&mut self, records: &mut [u8]) {
-        pace::transfer(&mut self.bytes, records);
-    }
-
     /// Gives a new buffer the capacity `bytes`, so that it need not be copied while it fills.
     #[inline]
     pub fn reserve_once(&mut self, bytes: usize) {
@@ -173,6 +167,12 @@ impl Records {
     /// Creates a buffer with capacity for `strings` short string records.
     pub(super) fn with_room(strings: usize) -> Self {
         Self { bytes: Vec::with_capacity(strings * SHORT_RECORD_BYTES), ..Self::default() }
+    }
+
+    /// Like [`Self::push_encoded`], for `records` that are no longer needed.
+    #[inline]
+    pub(super) fn move_encoded(&mut self, records: &mut [u8]) {
+        pace::transfer(&mut self.bytes, records);
     }
 
     /// Moves all records of `other` to the end of this buffer.

@@ -54,9 +54,6 @@ impl FollowedKeys {
         match record {
             // The snapshot writes a key's expiry last.
             Record::Expiry { .. } => {}
-            Record::Written { db, slot, key, bytes, .. } if bytes.len() > MAX_CHANGES => {
-                self.replaced(*slot, *db, key);
-            }
             Record::Written { db, slot, key, .. } => {
                 if !self.is_invalidated && self.has(*slot, *db, key) {
                     record.encode(&mut self.changes);
@@ -84,8 +81,7 @@ impl FollowedKeys {
             && let Some((db, slot, key)) = first.key()
             && self.has(slot, db, key)
         {
-            // A prefix suffices to exceed the limit.
-            self.changes.extend_from_slice(&records[..records.len().min(MAX_CHANGES + 1)]);
+            self.changes.extend_from_slice(records);
             self.limit_changes();
         }
     }

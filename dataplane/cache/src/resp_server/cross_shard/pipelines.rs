@@ -12,7 +12,7 @@ use driver::Driver;
 use driver::telemetry::LoopStats;
 use shards::command::{
     Admission, Args, CommandSpec, CommandTarget, Flags, Group, RequestPolicy, Shard, admission,
-    command_target, home_of_one_key, is_admissible, is_one_step_script, resolve,
+    command_target, home_of_one_key, is_admissible, is_one_step_script, needs_reservation, resolve,
 };
 use shards::multi_shard::{self, Destination};
 use shards::session::{ServerMode, Session};
@@ -140,6 +140,7 @@ fn one_step_destination(
         CommandTarget::Shard(home) if !alone => Some(Destination::Home(home)),
         CommandTarget::MultiShard if may_join_group(shard, session) => {
             Destination::each_key(spec, &request.args)
+                .filter(|_| !needs_reservation(shard, &request.args))
         }
         _ => None,
     }

@@ -5,8 +5,6 @@
 use std::marker::PhantomData;
 use std::ops::Range;
 
-use base::audit;
-
 use super::{Below, Branch, Items, Node, Place, Sequence, SequenceRef, count, pace_leaf};
 use crate::pace;
 use crate::store::types::packed;
@@ -313,8 +311,8 @@ fn shrink<I: Items>(leaf: &mut Vec<u8>) {
     // Shrinking in place after a long item has left would leave a hole in the heap that is just too
     // small for the next such item.
     if leaf.capacity().saturating_sub(room) > I::LEAF_BYTES.saturating_mul(2) {
-        let mut moved = audit::exempt(|| Vec::with_capacity(room));
-        pace::transfer(&mut moved, leaf);
+        let mut moved = Vec::with_capacity(room);
+        pace::extend(&mut moved, leaf);
         *leaf = moved;
     } else {
         leaf.shrink_to(room);
@@ -340,12 +338,11 @@ fn divide<I: Items>(leaf: &mut Vec<u8>, keep: usize, overallocate: bool) -> Vec<
     }
     starts.push(leaf.len());
     let more = starts[1..].windows(2).map(|part| {
-        let part = &mut leaf[part[0]..part[1]];
+        let part = &leaf[part[0]..part[1]];
         let len = if overallocate { part.len().max(I::LEAF_BYTES) } else { part.len() };
-        let mut moved = audit::exempt(|| Vec::with_capacity(packed::room(len)));
-
-        pace::transfer(&mut moved, part);
-        Branch { low: I::low(&moved), count: count::<I>(&moved), below: Below::Leaf(moved) }
+        let mut moved = Vec::with_capacity(packed::room(len));
+        pace::extend(&mut moved, part);
+        Branch { low: I::low(part), count: count::<I>(part), below: Below::Leaf(moved) }
     });
     let more = more.collect();
     leaf.truncate(starts[1]);
