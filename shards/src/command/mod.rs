@@ -128,7 +128,7 @@ use store::pace;
 use store::stats::{ShardStats, is_timed};
 
 use crate::multi_shard::{Started, SubReply};
-use crate::reply::Reply;
+use crate::reply::{Mark, Reply};
 use crate::session::{ReplyMode, ServerMode, Session};
 use crate::settings::Settings;
 use crate::time::{Nanos, Now};
@@ -581,8 +581,8 @@ fn count_rejected(shard: &Shard, spec: &'static CommandSpec, text: &str) {
 const MANY_ARGS: usize = 64;
 /// Estimated time of a short command.
 const COMMAND_NS: u64 = 300;
-/// A part of an operation with a shorter reply is never refused, so that a small script ends.
-const MIN_ASKING_PART_BYTES: usize = 4 << 10;
+/// A shorter reply is never refused, so that a small script ends.
+const MIN_ASKING_REPLY_BYTES: usize = 4 << 10;
 
 /// Executes a command that has passed the arity, authentication and ACL checks.
 #[inline(never)]
@@ -630,10 +630,8 @@ fn execute(
         context.shard.stats.failed_calls.of(spec).add(1);
     }
     let encoded = context.reply.len_since(mark);
-    if encoded >= context.shard.large[1]
-        && !matches!(context.flow, Flow::Pending(_) | Flow::Blocked)
-    {
-        timing::note_reply(&mut context, encoded);
+    if encoded >= context.shard.long_reply_bytes {
+        end_long_reply(&mut context, mark);
     }
     if timed {
         timing::note_call(&mut context, began, mark);
@@ -642,6 +640,20 @@ fn execute(
         events::notify(context.shard, Some((context.session, spec, args)));
     }
     context.flow
+}
+
+/// Asks for the room of a reply that begins at `mark`, and logs a large one.
+#[inline(never)]
+fn end_long_reply(c: &mut Context<'_>, mark: Mark) {
+    if matches!(c.flow, Flow::Pending(_) | Flow::Blocked) {
+        return;
+    }
+    working_memory::limit_read(c, mark);
+
+    let encoded = c.reply.len_since(mark);
+    if encoded >= c.shard.large[1] {
+        timing::note_reply(c, encoded);
+    }
 }
 
 /// Runs a command as one part of a multi-shard operation. The shard where the operation began has
@@ -679,7 +691,7 @@ pub(crate) fn run_sub_command(
     // The replies of an operation's parts add up.
     let len = reply.bytes.len();
     let has_room = || room::take(len) || whole && room::with_reserve(|| room::take(len));
-    if len >= MIN_ASKING_PART_BYTES && spec.flags.has(Flags::READONLY) && !has_room() {
+    if len >= MIN_ASKING_REPLY_BYTES && spec.flags.has(Flags::READONLY) && !has_room() {
         done = Err(CommandError::NoRoom);
     }
     if shard.store.has_changes() {

@@ -126,6 +126,8 @@ pub struct Shard {
     pub(super) timed_calls: u32,
     /// Minimum sizes of the requests and replies that COMMANDLOG records.
     pub(super) large: [usize; 2],
+    /// Minimum size of a reply that asks for room, or that COMMANDLOG records.
+    pub(super) long_reply_bytes: usize,
     /// Peak memory and throughput samples.
     pub(super) measured: Measured,
     /// Whether the running transaction passed the `maxmemory` check. Scripts in the transaction
@@ -190,6 +192,7 @@ impl Shard {
             spikes: Spikes::default(),
             timed_calls: 0,
             large: [usize::MAX; 2],
+            long_reply_bytes: super::MIN_ASKING_REPLY_BYTES,
             measured: Measured::default(),
             transaction_has_room: true,
             waited: WaitTime::default(),

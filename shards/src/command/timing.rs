@@ -47,6 +47,7 @@ impl Shard {
             LogLimit { max_len: 0, .. } => usize::MAX,
             LogLimit { larger_than, .. } => usize::try_from(larger_than).unwrap_or(usize::MAX),
         });
+        self.long_reply_bytes = self.large[1].min(super::MIN_ASKING_REPLY_BYTES);
     }
 
     /// The minimum size of a request that is logged in the COMMANDLOG.

@@ -9,7 +9,10 @@ use base::room::{self, Need, Reservation, STEP_BYTES};
 use store::{Blob, Key};
 
 use super::connection::transaction;
-use super::{Args, CommandError, CommandSpec, Context, Flags, Group, RequestPolicy, Shard};
+use super::{
+    Args, CommandError, CommandSpec, Context, Flags, Group, MIN_ASKING_REPLY_BYTES, RequestPolicy,
+    Shard,
+};
 use crate::reply::{Guard, LONG_BYTES, Mark, Reply, small_work_bytes};
 use crate::session::Session;
 
@@ -173,17 +176,33 @@ pub(super) fn limit_queued_reply(spec: &CommandSpec, reply: &mut Reply, mark: Ma
     }
 }
 
-/// Replaces the value since `mark` by `-OOM` if it does not fit.
+/// Replaces the reply of a read of keys since `mark` by `-OOM` if it does not fit. It is too short to
+/// have asked while it grew, but those of pipelines and of many clients add up.
+pub(super) fn limit_read(c: &mut Context<'_>, mark: Mark) {
+    let len = c.reply.copied_since(mark);
+    let may_fail = (MIN_ASKING_REPLY_BYTES..LONG_BYTES).contains(&len)
+        && c.shard.memory_ceiling > 0
+        && c.spec.flags.has(Flags::READONLY)
+        && c.spec.keys.first > 0
+        && !c.in_exec
+        && !c.reply.protocol.is_memcached();
+
+    if may_fail && !room::with_reserve(|| room::take(len)) {
+        c.reply.replace_by_error(mark, CommandError::NO_ROOM);
+        c.shard.stats.count_error(CommandError::NO_ROOM);
+        c.shard.stats.failed_calls.of(c.spec).add(1);
+        c.shard.count_lack_of_room(c.spec);
+    }
+}
+
+/// Replaces the value since `mark` by a short error if it does not fit. The client's shard then replies
+/// with `-OOM` for the whole command.
 #[inline]
 pub(super) fn limit_piece(reply: &mut Reply, mark: Mark) {
-    let len = reply.bytes.len();
-    let has_passed_step = || len % STEP_BYTES < reply.copied_since(mark);
-
-    if len >= LONG_BYTES
-        && has_passed_step()
-        && !room::with_reserve(|| room::has(Need::Work, STEP_BYTES))
+    if reply.bytes.len() >= LONG_BYTES
+        && !room::with_reserve(|| room::take(reply.copied_since(mark)))
     {
-        reply.replace_by_error(mark, CommandError::NO_ROOM);
+        reply.replace_by_error(mark, "OOM");
     }
 }
 

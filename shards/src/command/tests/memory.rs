@@ -278,6 +278,19 @@ fn a_small_script_that_has_popped_ends_even_if_the_room_does() {
 }
 
 #[test]
+fn below_the_reserve_only_short_values_are_read() {
+    let mut client = limited(0, EvictionPolicy::NoEviction);
+    client.run_line(&format!("MSET short 1 long {}", "x".repeat(10_000)));
+    client.shard.memory_ceiling = 100 << 20;
+
+    let mut read =
+        |source: base::room::Source, line: &str| with_source(source, || client.run_line(line));
+    assert!(read(|| room_of(4 << 20), "GET long").starts_with("$10000"));
+    assert!(read(|| room_of(2 << 20), "GET long").starts_with("-OOM"));
+    assert_eq!(read(|| room_of(2 << 20), "GET short"), "$1 1");
+}
+
+#[test]
 fn a_removal_that_is_too_long_for_the_journal_keeps_the_rest_and_its_expiry() {
     let mut client = limited(0, EvictionPolicy::NoEviction);
     let padding = "x".repeat(5_000);

@@ -15,8 +15,14 @@ pub(super) fn decode(
     stack: &mut Builder,
     string: &mut Vec<u8>,
 ) -> Result<(), Failed> {
+    /// The memory of Lua's values for each byte of text. Their small allocations cannot be refused.
+    const EXPANSION: usize = 3;
+
     if text.len() >= 2 && text[..2].contains(&0) {
         return Err("JSON parser does not support UTF-16 or UTF-32".into());
+    }
+    if crate::script::engine::lacks_room_for_copy(EXPANSION * text.len()) {
+        return Err(crate::script::engine::NO_MEMORY.into());
     }
     steps::spend(steps::of_bytes(text.len()))?;
 

@@ -6,6 +6,7 @@
 use std::io;
 
 use driver::{ConnKey, Driver, Event, RecvBuffer};
+use shards::room;
 
 use super::backlog::UNREAD_CREDIT;
 use super::parse::{Parsed, RequestParser};
@@ -146,8 +147,12 @@ impl RespServer {
         let is_full =
             !conn.is_open() && input.large.is_none() && input.unread.len() > UNREAD_CREDIT;
         if is_full || !input.backlog.is_empty() {
-            // The bytes cannot be refused. One poll bounds them, and then the client is paused.
-            if shards::audit::exempt(|| conn.input.backlog.push(bytes)) {
+            // The bytes have arrived and cannot be refused, so the client goes before the node does.
+            if !room::with_reserve(|| room::take(bytes.len())) {
+                self.close_for_limit(cx, key, Reason::Evicted);
+                return Ok(());
+            }
+            if conn.input.backlog.push(bytes) {
                 conn.stall.last_progress = cx.now.mono;
             }
             self.limit_input(cx, key);

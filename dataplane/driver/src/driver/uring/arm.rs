@@ -6,6 +6,7 @@ use std::os::fd::AsRawFd;
 
 use io_uring::{opcode, squeue, types};
 
+use super::buffers::SHORTAGE_BYTES;
 use super::completion::Op;
 use super::table::{Conn, Receive, ReceiveOp};
 use super::{BULK_GROUP, GROUP, Uring};
@@ -82,6 +83,13 @@ impl Uring {
     /// Returns used receive buffers to the kernel and re-arms requests, before the next
     /// `io_uring_enter`.
     pub(super) fn prepare(&mut self) {
+        let received = self.direct.counts.received_buffered;
+        if received - std::mem::replace(&mut self.earlier_received_bytes, received)
+            > SHORTAGE_BYTES as u64
+        {
+            self.buffers.shrink_if_short();
+        }
+
         self.buffers.follow_leases();
         for id in self.buffers_in_use.drain(..) {
             let ring =

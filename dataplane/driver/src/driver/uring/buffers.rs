@@ -16,9 +16,12 @@ use base::room::{self, Need};
 use io_uring::Submitter;
 use io_uring::types::BufRingEntry;
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous, munmap};
+use rustix::param::page_size;
 
 /// A ring that must ask for room begins with its buffers divided by this, and grows by as many.
 const GROWTH_STEPS: u16 = 8;
+/// The size to which a ring shrinks if a poll receives more while room is short.
+pub(super) const SHORTAGE_BYTES: usize = 1 << 20;
 
 /// When the receive buffers of a driver get their memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -173,8 +176,10 @@ pub(super) struct BufferRing {
     descriptors: Mapping,
     storage: Rc<Storage>,
     count: u16,
-    /// Number of buffers in circulation. The others have never been given to the kernel.
-    provided: u16,
+    /// The buffers that are out of circulation, and have no pages.
+    withheld: Vec<u16>,
+    /// Number of buffers that are to be withheld when they return.
+    excess: usize,
     size: usize,
     tail: u16,
     /// For each buffer, whether we hold it instead of the kernel.
@@ -229,7 +234,8 @@ impl BufferRing {
             descriptors,
             storage,
             count,
-            provided,
+            withheld: (first + provided..first + count).collect(),
+            excess: 0,
             size,
             tail: 0,
             in_use,
@@ -243,24 +249,60 @@ impl BufferRing {
         Ok(ring)
     }
 
+    /// Number of buffers in circulation.
+    fn provided(&self) -> usize {
+        usize::from(self.count) - self.withheld.len()
+    }
+
     /// Puts more buffers into circulation, if there are any and the node can spare their memory.
     #[cold]
     pub(super) fn grow(&mut self) {
-        let added = (self.count / GROWTH_STEPS).min(self.count - self.provided);
-        let bytes = usize::from(added) * self.size;
-        if added == 0 || !room::has(Need::Spare, bytes) {
+        let added = self.withheld.len().min((self.count / GROWTH_STEPS).into());
+        if added == 0 || !room::has(Need::Spare, added * self.size) {
             return;
         }
 
-        let first = self.storage.first + self.provided;
-        self.provided += added;
-        (first..first + added).for_each(|id| self.give(id));
+        self.excess = 0;
+        for id in self.withheld.split_off(self.withheld.len() - added) {
+            // The pages must count as used from now on, although a short message touches only one.
+            self.advise(id, Advice::LinuxPopulateWrite);
+            self.give(id);
+        }
+    }
 
-        // The pages must count as used from now on, although short messages touch only a few.
-        let start = self.storage.mapping.start.as_ptr().cast();
-        let len = usize::from(self.provided) * self.size;
-        // SAFETY: within the mapping, and changes no content. After a failure the pages come later.
-        let _ = unsafe { madvise(start, len, Advice::LinuxPopulateWrite) };
+    /// If room is short, takes buffers out of circulation as they return. The input of a poll is
+    /// copied before its clients can be slowed down, so only the ring's size bounds those copies.
+    #[cold]
+    pub(super) fn shrink_if_short(&mut self) {
+        if room::is_short() {
+            self.excess = self.provided().saturating_sub(SHORTAGE_BYTES / self.size);
+        }
+    }
+
+    /// Returns `false` if retained buffers would leave too few for the kernel.
+    #[cold]
+    fn try_withhold(&mut self, id: u16) -> bool {
+        if self.provided() <= 2 * self.storage.retained.get() + 1 {
+            return false;
+        }
+
+        self.advise(id, Advice::LinuxDontNeed);
+        self.withheld.push(id);
+        self.excess -= 1;
+        true
+    }
+
+    /// Populates or discards the pages that lie wholly within a buffer which nobody uses.
+    fn advise(&mut self, id: u16, advice: Advice) {
+        let start = self.storage.address(id);
+        let skipped = start.addr().next_multiple_of(page_size()) - start.addr();
+        let len = self.size.saturating_sub(skipped) / page_size() * page_size();
+
+        if len > 0 {
+            // SAFETY: the pages lie within the buffer, which neither the kernel nor a slice uses, and
+            // stay mapped. A failure only changes when they are resident.
+            let _ = unsafe { madvise(start.add(skipped).cast(), len, advice) };
+        }
     }
 
     /// Marks a buffer as in use, after a completion has handed it to us.
@@ -273,7 +315,7 @@ impl BufferRing {
         let storage = &self.storage;
         let shares = &storage.shares[storage.place(id)];
         assert!(self.in_use[storage.place(id)] && shares.get() == 0, "a buffer is retained once");
-        if storage.retained.get() >= usize::from(self.provided) / 2 {
+        if storage.retained.get() >= self.provided() / 2 {
             return None;
         }
         storage.retained.set(storage.retained.get() + 1);
@@ -354,6 +396,10 @@ impl BufferRing {
 
     /// Gives a buffer to the kernel; visible to it after [`Self::publish`].
     pub(super) fn give(&mut self, id: u16) {
+        if self.excess > 0 && self.try_withhold(id) {
+            return;
+        }
+
         let slot = usize::from(self.tail & (self.count - 1));
         let address = self.storage.address(id) as u64;
         // SAFETY: slot < count; the kernel reads no descriptor at or beyond the tail.

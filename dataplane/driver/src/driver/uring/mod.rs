@@ -97,6 +97,8 @@ pub struct Uring {
     /// submission, so these precede all other receives.
     starved: starved::StarvedReceives,
     starved_count: u64,
+    /// The bytes that had been received into buffers before the latest poll.
+    earlier_received_bytes: u64,
     completions: Vec<cqueue::Entry>,
     /// Events produced outside [`Driver::turn`], delivered by its next call.
     pending: Vec<Event>,
@@ -160,6 +162,7 @@ impl Uring {
             to_rearm: Vec::new(),
             starved: starved::StarvedReceives::default(),
             starved_count: 0,
+            earlier_received_bytes: 0,
             completions: Vec::new(),
             pending: Vec::new(),
             sends_now: false,
