@@ -75,8 +75,9 @@ pub fn reserve_for_operation(
     args: &Args<'_>,
 ) -> Result<Reservation, CommandError> {
     let queued_bytes = session.transaction.as_ref().map_or(0, |it| it.bytes);
+    let is_short = || args.inline_bytes() + queued_bytes < STEP_BYTES && args.blobs().is_empty();
 
-    if shard.memory_ceiling == 0 || args.inline_bytes() + queued_bytes < STEP_BYTES {
+    if shard.memory_ceiling == 0 || is_short() {
         return Ok(Reservation::default());
     }
     reserve_for_long_operation(shard, session, spec, args)
@@ -111,6 +112,7 @@ fn reserve_for_long_operation(
         }
         None => 2 * copy_bytes(args),
     };
+    let bytes = bytes + incidental_copy_bytes(spec, args);
     if bytes < small_work_bytes() {
         return Ok(Reservation::default());
     }

@@ -73,6 +73,8 @@ pub(crate) fn smove(c: &mut Context<'_>) -> Done {
     }
     let moves = there == Some(true);
     if moves && from.bytes != to.bytes {
+        // The member is stored, and journaled for both keys.
+        ask(2 * c.shard.copies_of_writes() * member.len())?;
         c.change(to, |set: &mut Change<'_, Set>| set.add(member))?;
         c.change(from, |set: &mut Change<'_, Set>| set.remove(member))?;
     }

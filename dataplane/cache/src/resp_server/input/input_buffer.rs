@@ -178,15 +178,14 @@ impl Input {
         }
     }
 
-    /// Whether the node has room for `len` more bytes, for the rest of a large argument, and for a copy
-    /// of the other arguments. A request is copied if it waits, or runs on another shard.
+    /// Whether the node has room for `len` more bytes, and for the rest of a large argument.
     #[inline]
     pub(in crate::resp_server) fn has_room_for(&self, len: usize) -> bool {
         match &self.large {
             Some(large) => room::take(large.missing),
             None if self.unread.len() < room::STEP_BYTES => true,
             // The spans of short arguments take more than their text.
-            None => room::take(3 * len + self.unread.len() + size_of_val(&self.spans[..])),
+            None => room::take(3 * len + store::pace::growth_copy(&self.unread, len)),
         }
     }
 

@@ -136,10 +136,15 @@ impl RequestParser<'_> {
             input.spans = self.batch.spare_spans.take();
         }
 
+        let start = conn.consumed;
+        let is_long = |input: &Input, end: usize| {
+            !input.blobs.is_empty() || end.saturating_sub(start) >= room::STEP_BYTES
+        };
+
         let step = match input.parser.any_request(bytes, limits, &mut input.spans) {
             Ok(Step::Request { end })
                 if !has_room_for_names(bytes, &input.spans)
-                    || !input.blobs.is_empty() && !self.has_room_for_copies(bytes, input) =>
+                    || is_long(input, end) && !self.has_room_for_copies(bytes, input) =>
             {
                 input.spans = Vec::new();
                 input.blobs = Vec::new();
@@ -173,14 +178,18 @@ impl RequestParser<'_> {
         true
     }
 
-    /// Whether the node has room for the copies of the large arguments of the request in `input`.
+    /// Whether the node has room for the copies of the long request in `input`. Its short arguments are
+    /// copied if it waits, or runs on another shard.
     #[cold]
     fn has_room_for_copies(&mut self, bytes: &[u8], input: &Input) -> bool {
         let name = input.spans.first().filter(|name| **name != Span::ELSEWHERE);
         let spec = name.and_then(|name| self.batch.last_command.find(bytes, *name));
 
         let args = Args::new(bytes, &input.spans, &input.blobs);
-        let copied = spec.map_or(0, |spec| incidental_copy_bytes(spec, &args));
+        let short_bytes: usize =
+            input.spans.iter().map(|it| size_of::<Span>() + it.len as usize).sum();
+
+        let copied = short_bytes + spec.map_or(0, |spec| incidental_copy_bytes(spec, &args));
         copied < room::STEP_BYTES || room::take(copied)
     }
 
