@@ -5,11 +5,16 @@
 
 #![forbid(unsafe_code)]
 
-use base::room::{self, Need, STEP_BYTES};
-use store::Key;
+use base::room::{self, Need, Reservation, STEP_BYTES};
+use store::{Blob, Key};
 
-use super::{Args, CommandError, CommandSpec, Context, Flags, Group, Shard};
+use super::connection::transaction;
+use super::{
+    Args, CommandError, CommandSpec, Context, Flags, Group, MIN_ASKING_REPLY_BYTES, RequestPolicy,
+    Shard,
+};
 use crate::reply::{Guard, LONG_BYTES, Mark, Reply, small_work_bytes};
+use crate::session::Session;
 
 /// The name of the command that stands in for a request which was discarded for lack of memory. It is
 /// unknown, so its error keeps its place among the replies, and aborts an open transaction.
@@ -28,6 +33,102 @@ pub(super) fn ask(bytes: usize) -> Result<(), CommandError> {
     } else {
         Err(CommandError::NoRoom)
     }
+}
+
+/// The memory of the copies of a request's large arguments, except for those that its command asks for.
+/// Keys, names and members to remove go into the journal, notifications, logs and other shards.
+pub fn incidental_copy_bytes(spec: &CommandSpec, args: &Args<'_>) -> usize {
+    const KEY_COPIES: usize = 6;
+    const OTHER_COPIES: usize = 3;
+
+    if !spec.takes(args.len()) {
+        return 0;
+    }
+
+    let asks_for_values = spec.flags.has(Flags::DENYOOM)
+        || spec.group == Group::Scripting
+        || spec.request_policy == RequestPolicy::Channel
+        || spec.flags.has(Flags::READONLY) && spec.keys.first > 0;
+    let value_copies = if asks_for_values { 0 } else { OTHER_COPIES };
+    let key_bytes: usize = spec.keys.of(args).filter_map(|n| args.blob(n)).map(Blob::len).sum();
+
+    KEY_COPIES * key_bytes + value_copies * args.large_value_bytes().saturating_sub(key_bytes)
+}
+
+/// Whether a command on several shards must run alone, since it needs [`reserve_for_operation`].
+#[inline]
+pub fn needs_reservation(shard: &Shard, args: &Args<'_>) -> bool {
+    shard.memory_ceiling > 0
+        && args.inline_bytes() >= STEP_BYTES
+        && args.encoded_len() >= STEP_BYTES
+}
+
+/// The room for a command or transaction on several shards, which they use in later turns.
+///
+/// # Errors
+/// If the node has no room for its writes, and for the copies of its arguments that the shards get.
+#[inline]
+pub fn reserve_for_operation(
+    shard: &Shard,
+    session: &Session,
+    spec: &CommandSpec,
+    args: &Args<'_>,
+) -> Result<Reservation, CommandError> {
+    let queued_bytes = session.transaction.as_ref().map_or(0, |it| it.bytes);
+    let is_short = || args.inline_bytes() + queued_bytes < STEP_BYTES && args.blobs().is_empty();
+
+    if shard.memory_ceiling == 0 || is_short() {
+        return Ok(Reservation::default());
+    }
+    reserve_for_long_operation(shard, session, spec, args)
+}
+
+#[inline(never)]
+fn reserve_for_long_operation(
+    shard: &Shard,
+    session: &Session,
+    spec: &CommandSpec,
+    args: &Args<'_>,
+) -> Result<Reservation, CommandError> {
+    /// The memory of a queued command in the state of an operation, besides its arguments.
+    const COMMAND_BYTES: usize = 512;
+
+    let copy_bytes = |args: &Args<'_>| {
+        args.from(0).map(|arg| arg.len() + ELEMENT_BYTES / 2).sum::<usize>()
+            - args.large_value_bytes()
+    };
+    let queued = session.transaction.as_deref();
+    let queued = queued.filter(|_| spec.request_policy == RequestPolicy::Exec);
+
+    let bytes = match queued {
+        Some(queued) => {
+            let copies =
+                queued.queue.iter().map(|(_, it)| COMMAND_BYTES + copy_bytes(&it.as_args()));
+            copies.sum::<usize>() + transaction::write_bytes(shard, queued)
+        }
+        // The client's shard keeps another copy for the slow log.
+        None if spec.flags.has(Flags::DENYOOM) => {
+            2 * copy_bytes(args) + shard.write_bytes(spec, args)
+        }
+        None => 2 * copy_bytes(args),
+    };
+    let bytes = bytes + incidental_copy_bytes(spec, args);
+    if bytes < small_work_bytes() {
+        return Ok(Reservation::default());
+    }
+
+    Reservation::new(Need::Work, bytes).ok_or_else(|| {
+        shard.refused_bytes.set(bytes);
+        shard.count_lack_of_room(spec);
+
+        let reason = CommandError::NO_ROOM;
+        match queued {
+            Some(_) => {
+                CommandError::Other(format!("EXECABORT Transaction discarded because of: {reason}"))
+            }
+            None => CommandError::NoRoom,
+        }
+    })
 }
 
 /// Calls the handler of a command whose reply may be long.
@@ -77,15 +178,33 @@ pub(super) fn limit_queued_reply(spec: &CommandSpec, reply: &mut Reply, mark: Ma
     }
 }
 
-/// Replaces the value since `mark` by `-OOM` if it does not fit. The client's shard will copy it.
+/// Replaces the reply of a read of keys since `mark` by `-OOM` if it does not fit. It is too short to
+/// have asked while it grew, but those of pipelines and of many clients add up.
+pub(super) fn limit_read(c: &mut Context<'_>, mark: Mark) {
+    let len = c.reply.copied_since(mark);
+    let may_fail = (MIN_ASKING_REPLY_BYTES..LONG_BYTES).contains(&len)
+        && c.shard.memory_ceiling > 0
+        && c.spec.flags.has(Flags::READONLY)
+        && c.spec.keys.first > 0
+        && !c.in_exec
+        && !c.reply.protocol.is_memcached();
+
+    if may_fail && !room::with_reserve(|| room::take(len)) {
+        c.reply.replace_by_error(mark, CommandError::NO_ROOM);
+        c.shard.stats.count_error(CommandError::NO_ROOM);
+        c.shard.stats.failed_calls.of(c.spec).add(1);
+        c.shard.count_lack_of_room(c.spec);
+    }
+}
+
+/// Replaces the value since `mark` by a short error if it does not fit. The client's shard then replies
+/// with `-OOM` for the whole command.
 #[inline]
 pub(super) fn limit_piece(reply: &mut Reply, mark: Mark) {
-    let len = reply.bytes.len();
-    let has_passed_step = || len % STEP_BYTES < reply.copied_since(mark);
-
-    if len >= LONG_BYTES && has_passed_step() && !room::with_reserve(|| room::has(Need::Work, len))
+    if reply.bytes.len() >= LONG_BYTES
+        && !room::with_reserve(|| room::take(reply.copied_since(mark)))
     {
-        reply.replace_by_error(mark, CommandError::NO_ROOM);
+        reply.replace_by_error(mark, "OOM");
     }
 }
 

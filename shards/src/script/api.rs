@@ -95,6 +95,10 @@ unsafe fn take_arguments(lua: *mut lua_State) -> bool {
                     }
                 }
                 ffi::LUA_TSTRING => match bytes_at(lua, index) {
+                    Some(bytes) if super::engine::lacks_room_for_copy(bytes.len()) => {
+                        (*current()).killed = Some(super::engine::NO_MEMORY);
+                        return true;
+                    }
                     Some(bytes) => call.push(bytes),
                     None => return false,
                 },
@@ -589,9 +593,9 @@ pub(super) unsafe extern "C-unwind" fn run(lua: *mut lua_State) -> c_int {
             write_value(lua)
         }
 
-        // The client's reply is a copy. The error is not `-OOM`, since the script may have written.
+        // The error is not `-OOM`, since the script may have written.
         let reply = &mut (*current()).reply;
-        if reply.end_guard(Guard::Off).is_err() || super::engine::lacks_room_for_copy(reply.len()) {
+        if reply.end_guard(Guard::Off).is_err() {
             reply.replace_by_error(Mark::START, "ERR not enough memory for the script's result");
         }
         0

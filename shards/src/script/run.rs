@@ -375,8 +375,10 @@ impl ScriptRun {
         if spec.flags.has(Flags::DENYOOM) {
             self.written_bytes += args.inline_bytes() + WRITE_BYTES;
 
+            // The call is copied on its way to another shard, too.
+            let copied = WRITE_COPIES * (self.written_bytes + args.inline_bytes());
             if self.written_bytes >= room::STEP_BYTES
-                && !room::has(room::Need::Work, WRITE_COPIES * self.written_bytes)
+                && !room::has(room::Need::Work, copied)
                 && self.written_bytes > crate::reply::small_work_bytes()
             {
                 return Err(format!("ERR {NO_MEMORY}"));
@@ -424,7 +426,7 @@ impl ScriptRun {
     pub fn finish(mut self, reply: &mut Reply) {
         if let Some(engine) = &mut self.engine {
             let exchange = engine.exchange();
-            reply.append_copy(&exchange.reply);
+            reply.take_from(&mut exchange.reply);
             self.pool.errors.borrow_mut().append(&mut exchange.errors);
         } else if let Some(error) = &self.start_error {
             reply.error(error.text().as_bytes());

@@ -6,16 +6,23 @@
 
 #![forbid(unsafe_code)]
 
+use std::sync::Arc;
+
+use base::room::{self, Need, Reservation, STEP_BYTES};
 use store::glob;
 use store::pace;
 
+use crate::command::working_memory::ask;
 use crate::command::{CommandError, CommandSpec, Context, Flags, Shard};
 use crate::effects::Unsubscribed;
 use crate::ids::ShardId;
-use crate::pubsub::{Publication, Subscriber, Topic};
+use crate::pubsub::{Publication, SHARED_PAYLOAD_BYTES, Subscriber, Topic};
 use crate::reply::Protocol;
 use crate::session::{Session, Topics};
 use crate::slot::slot_of;
+
+/// The copies of a message on its way to other nodes.
+const CLUSTER_COPIES: usize = 3;
 
 type Done = Result<(), CommandError>;
 
@@ -152,17 +159,30 @@ pub(crate) fn publish(c: &mut Context<'_>) -> Done {
     let topic = topic_of(c.spec);
     let (channel, payload) = (c.args.at(1), c.args.at(2));
 
+    let len = channel.len() + payload.len();
+    if len >= STEP_BYTES && c.shard.published().is_some() {
+        ask(CLUSTER_COPIES * len)?;
+    }
+
     let mut receivers = 0;
     if !c.shard.subscriptions.is_empty() {
-        let message = Publication {
+        ask(len)?;
+        let mut message = Publication {
             topic,
             channel: channel.into(),
             payload: payload.into(),
             is_key_event: false,
             is_direct: c.counted && !c.in_exec, // a script on several shards sends uncounted parts
             key_owner: None,
+            reservation: None,
         };
-        receivers = queue_publication(c.shard, message);
+
+        let audience = Audience::of(c.shard, &message);
+        if c.shard.memory_ceiling > 0 && audience.receivers > 0 {
+            message.reservation = reserve_copies(&message, &audience)?;
+        }
+        receivers = audience.receivers;
+        audience.queue(c.shard, message);
     }
 
     if topic == Topic::Channel {
@@ -172,44 +192,78 @@ pub(crate) fn publish(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
+/// Asks for the room of the copies that deliver a message. That of many is reserved, since other shards
+/// may make them much later.
+fn reserve_copies(
+    message: &Publication,
+    audience: &Audience,
+) -> Result<Option<Arc<Reservation>>, CommandError> {
+    /// The bytes of a delivery besides the channel and the payload.
+    const FRAMING_BYTES: usize = 64;
+    const MIN_RESERVED_BYTES: usize = STEP_BYTES / 8;
+
+    let is_shared = message.payload.len() >= SHARED_PAYLOAD_BYTES;
+    let copies = if is_shared { audience.shards.len() } else { audience.receivers };
+    let bytes = copies * message.payload.len()
+        + audience.receivers * (FRAMING_BYTES + message.channel.len());
+
+    if bytes < MIN_RESERVED_BYTES {
+        return room::take(bytes).then_some(None).ok_or(CommandError::NoRoom);
+    }
+    let reservation = Reservation::new(Need::Work, bytes).ok_or(CommandError::NoRoom)?;
+    Ok(Some(Arc::new(reservation)))
+}
+
 /// Publishes a keyspace notification about `key`.
 pub(crate) fn publish_key_event(shard: &mut Shard, key: &[u8], channel: &[u8], payload: &[u8]) {
     if !shard.subscriptions.is_empty() {
         let (channel, payload) = (channel.into(), payload.into());
         let key_owner = (!shard.settings.broadcasts_key_events)
             .then(|| shard.port_partition().home(slot_of(key)));
-        queue_publication(
-            shard,
-            Publication {
-                topic: Topic::Channel,
-                channel,
-                payload,
-                is_key_event: true,
-                is_direct: false,
-                key_owner,
-            },
-        );
+        let message = Publication {
+            topic: Topic::Channel,
+            channel,
+            payload,
+            is_key_event: true,
+            is_direct: false,
+            key_owner,
+            reservation: None,
+        };
+        Audience::of(shard, &message).queue(shard, message);
     }
 }
 
-/// Queues a message for the shards of its subscribers. Returns the number of subscribers.
-fn queue_publication(shard: &mut Shard, message: Publication) -> usize {
-    let (mut receivers, mut shards) = (0, Vec::new());
-    shard.subscriptions.for_each_receiver(&message, |_, subscribers| {
-        receivers += subscribers.len();
-        let mut next = subscribers.first();
-        while let Some(subscriber) = next {
-            if !shards.contains(&subscriber.shard) {
-                shards.push(subscriber.shard);
+/// The subscribers of a message.
+struct Audience {
+    receivers: usize,
+    shards: Vec<ShardId>,
+}
+
+impl Audience {
+    fn of(shard: &Shard, message: &Publication) -> Self {
+        let mut receivers = 0;
+        let mut shards = Vec::new();
+
+        shard.subscriptions.for_each_receiver(message, |_, subscribers| {
+            receivers += subscribers.len();
+            let mut next = subscribers.first();
+            while let Some(subscriber) = next {
+                if !shards.contains(&subscriber.shard) {
+                    shards.push(subscriber.shard);
+                }
+                let last = Subscriber { connection: u64::MAX, ..*subscriber };
+                next = subscribers.range(last..).find(|other| other.shard != last.shard);
             }
-            let last = Subscriber { connection: u64::MAX, ..*subscriber };
-            next = subscribers.range(last..).find(|other| other.shard != last.shard);
-        }
-    });
-    if receivers > 0 {
-        shard.effects.publish.push((message, shards));
+        });
+        Self { receivers, shards }
     }
-    receivers
+
+    /// Queues the message for the shards of its subscribers.
+    fn queue(self, shard: &mut Shard, message: Publication) {
+        if self.receivers > 0 {
+            shard.effects.publish.push((message, self.shards));
+        }
+    }
 }
 
 /// Lists the active channels that this shard owns, like one node of a Redis Cluster.

@@ -6,7 +6,7 @@
 #![forbid(unsafe_code)]
 
 use base::ids::DbId;
-use base::room::{self, Need};
+use base::room::{self, Need, Reservation};
 use base::time::{Now, UnixMs};
 
 use super::ItemMeta;
@@ -64,6 +64,8 @@ pub struct EntryCopy {
     original: Blob,
     copied: usize,
     copy: BlobBuilder,
+    /// The room for the part that has not been copied yet.
+    reservation: Reservation,
 }
 
 impl EntryCopy {
@@ -74,6 +76,8 @@ impl EntryCopy {
     pub fn step(&mut self) -> bool {
         let left = &self.original.bytes()[self.copied..];
         let step = &left[..left.len().min(Self::STEP)];
+
+        self.reservation.claim_part(step.len());
         self.copy.extend(step);
         self.copied += step.len();
         step.len() == left.len()
@@ -157,6 +161,32 @@ impl Store {
         lift: TransferMode,
         now: Now,
     ) -> Result<Option<Box<MovedEntry>>, OutOfMemory> {
+        self.lift_if(db, key, lift, now, |_| true)
+    }
+
+    /// Like [`Store::lift`] of a client's command, which asks for room if a string must be copied.
+    ///
+    /// # Errors
+    /// Fails without a change if there is no room or memory for a copy.
+    pub fn lift_if_room(
+        &mut self,
+        db: DbId,
+        key: Key<'_>,
+        now: Now,
+    ) -> Result<Option<Box<MovedEntry>>, OutOfMemory> {
+        let has_room = |len| len < room::STEP_BYTES || room::take(len);
+
+        self.lift_if(db, key, TransferMode::Take, now, has_room)
+    }
+
+    fn lift_if(
+        &mut self,
+        db: DbId,
+        key: Key<'_>,
+        lift: TransferMode,
+        now: Now,
+        may_copy: fn(usize) -> bool,
+    ) -> Result<Option<Box<MovedEntry>>, OutOfMemory> {
         let Some(mut lifted) = self.lift_here(db, key, lift, now)? else { return Ok(None) };
         if let MovedValue::Blob(blob) = lifted.value {
             // The entry and `blob` are two holders. Any more are other keys or pending replies.
@@ -164,6 +194,7 @@ impl Store {
             let taken = if alone { self.db_mut(db, key.at.slot).take_held(key) } else { None };
             lifted.value = MovedValue::Blob(match taken {
                 Some(_) => blob,
+                None if !may_copy(blob.len()) => return Err(OutOfMemory),
                 None => BlobSource(self.memory.clone()).copy(&blob)?,
             });
         }
@@ -182,7 +213,9 @@ impl Store {
             MovedValue::Blob(original) if original.len() > EntryCopy::STEP => {
                 let copy = BlobSource(self.memory.clone()).builder(original.len())?;
                 entry.value = MovedValue::Bytes(Vec::new()); // replaced by the copy
-                Ok(Copied::InSteps(EntryCopy { entry, original, copied: 0, copy }))
+
+                let reservation = Reservation::from_claim();
+                Ok(Copied::InSteps(EntryCopy { entry, original, copied: 0, copy, reservation }))
             }
             MovedValue::Blob(blob) => {
                 entry.value = MovedValue::Blob(BlobSource(self.memory.clone()).copy(&blob)?);

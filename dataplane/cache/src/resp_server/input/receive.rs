@@ -6,6 +6,7 @@
 use std::io;
 
 use driver::{ConnKey, Driver, Event, RecvBuffer};
+use shards::room;
 
 use super::backlog::UNREAD_CREDIT;
 use super::parse::{Parsed, RequestParser};
@@ -146,6 +147,11 @@ impl RespServer {
         let is_full =
             !conn.is_open() && input.large.is_none() && input.unread.len() > UNREAD_CREDIT;
         if is_full || !input.backlog.is_empty() {
+            // The bytes have arrived and cannot be refused, so the client goes before the node does.
+            if !room::with_reserve(|| room::take(bytes.len())) {
+                self.close_for_limit(cx, key, Reason::Evicted);
+                return Ok(());
+            }
             if conn.input.backlog.push(bytes) {
                 conn.stall.last_progress = cx.now.mono;
             }
@@ -191,6 +197,9 @@ impl RespServer {
         self.run_batch(cx);
         let Some(conn) = self.conns.get(key).filter(|conn| conn.is_open()) else { return };
         if let Some(chunk) = conn.input.backlog.pop() {
+            if !conn.input.has_room_for(chunk.len()) {
+                self.batch.discard_request(conn);
+            }
             conn.input.append(&mut self.pool, &chunk);
         }
         if conn.input.held() as u64 > cx.shard.settings.client_query_buffer_limit {
