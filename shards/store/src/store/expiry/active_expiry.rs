@@ -181,6 +181,9 @@ impl Store {
         let expiring = self.expire_step(now.unix_ms(), budget);
 
         let spare_timeout = self.memory.expire_spare(now.mono);
+        if self.parts.capacity() > STEP_BYTES && base::room::is_short() {
+            self.parts = Vec::new();
+        }
         let releasing = self.release(STEP_BYTES);
         self.stats.memory_waiting_bytes.set(self.memory.unused() as u64);
 

@@ -413,6 +413,12 @@ impl Change<'_, Hash> {
     fn put(&mut self, field: &[u8], value: &[u8]) -> bool {
         self.changed = true;
         let is_new = match &mut self.value.0 {
+            // Converting afterwards would copy a long value once more.
+            Form::Small(pairs) if field.len() + value.len() > PACKED_BYTES => {
+                let is_extended = extended_hash::view(pairs).is_some();
+                self.enlarge(is_extended);
+                return self.put(field, value);
+            }
             Form::Small(pairs) => {
                 let Lookup { place: at, rank, found } = Lookup::of(pairs, field);
                 let (before, between) = (Length::before(field.len()), Length::before(value.len()));

@@ -311,6 +311,11 @@ impl Change<'_, Set> {
                     return self.add(member);
                 }
             },
+            // Converting afterwards would copy a long member once more.
+            Form::Small(_) if member.len() > PACKED_BYTES => {
+                self.enlarge();
+                return self.add(member);
+            }
             Form::Small(members) => {
                 let is_new = find(members.by_ref(), member).is_none();
                 if is_new {
@@ -350,6 +355,12 @@ impl Change<'_, Set> {
         if let Form::Small(small) = &self.value.form
             && (needs_table() || small.packed_bytes() > Some(PACKED_BYTES))
         {
+            self.enlarge();
+        }
+    }
+
+    fn enlarge(&mut self) {
+        if let Form::Small(small) = &self.value.form {
             let mut members = Fields::new();
             small
                 .by_ref()

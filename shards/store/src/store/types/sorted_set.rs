@@ -388,6 +388,11 @@ impl Change<'_, SortedSet> {
     pub fn set(&mut self, name: &[u8], score: f64) -> Option<f64> {
         let old = match &mut self.value.0 {
             Form::Large(large) => large.set(self.hasher, name, score),
+            // Converting afterwards would copy a long name once more.
+            Form::Small { .. } if name.len() > PACKED_BYTES => {
+                self.enlarge();
+                return self.set(name, score);
+            }
             Form::Small { .. } => self.view().score(name),
         };
         if old == Some(score) {
@@ -446,15 +451,21 @@ impl Change<'_, SortedSet> {
                 *beyond |= passed;
 
                 if has_too_many || order.packed_bytes() > Some(PACKED_BYTES) {
-                    let mut members = Vec::new();
-                    order.by_ref().walk(Place::default(), |item| {
-                        members.push(ranking::read(item));
-                        true
-                    });
-                    self.value.0 = Form::Large(Large::of(self.hasher, &members, *beyond));
+                    self.enlarge();
                 }
             }
         }
+    }
+
+    fn enlarge(&mut self) {
+        let Form::Small { order, beyond } = &self.value.0 else { return };
+
+        let mut members = Vec::new();
+        order.by_ref().walk(Place::default(), |item| {
+            members.push(ranking::read(item));
+            true
+        });
+        self.value.0 = Form::Large(Large::of(self.hasher, &members, *beyond));
     }
 
     /// Removes a member and returns its score, if it existed.

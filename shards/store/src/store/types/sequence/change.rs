@@ -17,6 +17,9 @@ const LEAF_COST: usize = 64;
 const ROOT_COST: usize = 48;
 /// Size of a sequence, in leaves, from which the leaf at a growing end gets its full capacity at once.
 const RESERVING_LEAVES: usize = 8;
+/// Size from which an item is never copied from one leaf to another, since the node may lack room for
+/// a second copy.
+const LONG_ITEM_BYTES: usize = if cfg!(test) { 256 } else { 256 << 10 };
 
 const _: () = assert!(FANOUT * 2 <= u8::MAX as usize, "a step fits, before its node divides too");
 
@@ -220,6 +223,10 @@ impl<L: Copy> Branch<L> {
         Self { low: branches[0].low, count, below: Below::Node(Box::new(Node(branches))) }
     }
 
+    fn of_leaf<I: Items<Low = L>>(leaf: Vec<u8>) -> Self {
+        Self { low: I::low(&leaf), count: count::<I>(&leaf), below: Below::Leaf(leaf) }
+    }
+
     /// Memory used by the leaves of this subtree.
     fn cost(&self) -> usize {
         match &self.below {
@@ -241,8 +248,13 @@ fn splice_node<I: Items>(
     let more = match &mut branch.below {
         Below::Leaf(leaf) => {
             *bytes -= cost(leaf);
-            packed::splice(leaf, change.gone.clone(), change.item);
-            let more = overflow::<I>(leaf, branch.count, change, *bytes);
+            let is_long = leaf.len() >= LONG_ITEM_BYTES && change.len() >= LONG_ITEM_BYTES;
+            let more = if is_long && change.removed == 0 {
+                insert_long::<I>(leaf, change)
+            } else {
+                packed::splice(leaf, change.gone.clone(), change.item);
+                overflow::<I>(leaf, branch.count, change, *bytes)
+            };
             if leaf.len() < leaf.capacity() / 4 && change.removed > 0 {
                 leaf.shrink_to(packed::room(leaf.len() * 2));
             }
@@ -270,6 +282,48 @@ fn splice_node<I: Items>(
     } else if change.removed > 0 {
         merge::<I>(node, n, bytes);
     }
+}
+
+/// Inserts a long item beside another one, in a leaf of its own. Returns the new leaves.
+#[cold]
+fn insert_long<I: Items>(leaf: &mut Vec<u8>, change: &Splice<'_>) -> Vec<Branch<I::Low>> {
+    let at = change.gone.start;
+    let mut item = Vec::new();
+    packed::splice(&mut item, 0..0, change.item);
+
+    let previous = (at > 0).then(|| I::start(leaf, at));
+    let mut neighbours = previous.into_iter().chain((at < leaf.len()).then_some(at));
+    if neighbours.any(|start| I::inseparable(I::low(&leaf[start..]), I::low(&item))) {
+        drop(item);
+        packed::splice(leaf, at..at, change.item);
+        return Vec::new();
+    }
+
+    let bounds = [0, at, leaf.len()];
+    let mut leaves = cut(std::mem::take(leaf), &bounds);
+    leaves.insert(1, item);
+    leaves.retain(|leaf| !leaf.is_empty());
+
+    *leaf = leaves.remove(0);
+    leaves.into_iter().map(Branch::of_leaf::<I>).collect()
+}
+
+/// Cuts `leaf` at `bounds`, which include both of its ends. The longest part keeps the buffer.
+fn cut(mut leaf: Vec<u8>, bounds: &[usize]) -> Vec<Vec<u8>> {
+    let ranges: Vec<_> = bounds.windows(2).map(|pair| pair[0]..pair[1]).collect();
+    let longest = (0..ranges.len()).max_by_key(|index| ranges[*index].len()).unwrap_or(0);
+
+    let mut parts = vec![Vec::new(); ranges.len()];
+    for (index, range) in ranges.iter().enumerate().filter(|(index, _)| *index != longest) {
+        packed::splice(&mut parts[index], 0..0, &[&leaf[range.clone()]]);
+    }
+
+    leaf.truncate(ranges[longest].end);
+    leaf.drain(..ranges[longest].start);
+    leaf.shrink_to(packed::room(leaf.len()));
+
+    parts[longest] = leaf;
+    parts
 }
 
 /// Splits an overfull leaf and returns the new leaves. An item inserted at either end is split off
@@ -310,7 +364,8 @@ fn shrink<I: Items>(leaf: &mut Vec<u8>) {
 
     // Shrinking in place after a long item has left would leave a hole in the heap that is just too
     // small for the next such item.
-    if leaf.capacity().saturating_sub(room) > I::LEAF_BYTES.saturating_mul(2) {
+    let is_oversized = leaf.capacity().saturating_sub(room) > I::LEAF_BYTES.saturating_mul(2);
+    if is_oversized && leaf.len() < LONG_ITEM_BYTES {
         let mut moved = Vec::with_capacity(room);
         pace::extend(&mut moved, leaf);
         *leaf = moved;
@@ -337,6 +392,13 @@ fn divide<I: Items>(leaf: &mut Vec<u8>, keep: usize, overallocate: bool) -> Vec<
         at = I::end(leaf, at);
     }
     starts.push(leaf.len());
+
+    if starts[1..].windows(2).any(|part| part[1] - part[0] >= LONG_ITEM_BYTES) {
+        let mut leaves = cut(std::mem::take(leaf), &starts);
+        *leaf = leaves.remove(0);
+        return leaves.into_iter().map(Branch::of_leaf::<I>).collect();
+    }
+
     let more = starts[1..].windows(2).map(|part| {
         let part = &leaf[part[0]..part[1]];
         let len = if overallocate { part.len().max(I::LEAF_BYTES) } else { part.len() };

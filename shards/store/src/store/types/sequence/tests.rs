@@ -77,6 +77,7 @@ fn ops() -> impl Strategy<Value = Op> {
     prop_oneof![
         4 => (at(), 1..60usize, 0..9usize)
             .prop_map(|(at, items, len)| Op::Insert { at, items, len }),
+        1 => (at(), 1..6usize).prop_map(|(at, items)| Op::Insert { at, items, len: 400 }),
         1 => (1..300usize).prop_map(Op::Append),
         1 => (1..300usize).prop_map(Op::Prepend),
         3 => (at(), 1..250usize).prop_map(|(at, items)| Op::Remove { at, items }),
@@ -196,4 +197,24 @@ fn sequential_inserts_fill_their_leaves() {
         let max = count / 6 * (24 + 64) * 21 / 20;
         assert!(sequence.bytes() < max, "{} of {max}", sequence.bytes());
     }
+}
+
+#[test]
+fn a_long_item_keeps_its_buffer_when_its_leaf_is_divided() {
+    const LONG: usize = 4_000;
+    let mut sequence = Sequence::<Tiny>::packed(Vec::new());
+    sequence.spread();
+    insert(&mut sequence, 0, &[1; LONG]);
+    let address = |sequence: &Sequence<Tiny>, rank| {
+        let items = sequence.by_ref();
+        items.item(items.at(rank)).map(<[u8]>::as_ptr)
+    };
+    let before = address(&sequence, 0);
+
+    insert(&mut sequence, 0, &[2; LONG]);
+    insert(&mut sequence, 1, b"3");
+    insert(&mut sequence, 3, &[4; LONG]);
+
+    assert_eq!(address(&sequence, 2), before);
+    assert!(texts(&sequence) == [vec![2; LONG], b"3".to_vec(), vec![1; LONG], vec![4; LONG]]);
 }
