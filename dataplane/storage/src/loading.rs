@@ -21,8 +21,9 @@ use std::time::Duration;
 use base::ids::{ShardId, SlotId};
 use base::partition::Partition;
 use base::time::Now;
+use host_info::memory::MemoryGauge;
 use store::journal::{
-    Batches, CrossShardTransfer, LoadError, Loader, Position, Record, TransferredValue,
+    Batches, CrossShardTransfer, LoadError, Loader, Part, Position, Record, TransferredValue,
     split_records,
 };
 use store::snapshot::{ChunkHead, Positions};
@@ -43,6 +44,9 @@ const PORTIONS: usize = 16;
 const ROUND_BYTES_PER_SHARD: usize = 512 << 10;
 /// Minimum size of a round, which keeps a single shard busy during a read.
 const MIN_ROUND_BYTES: usize = 1 << 20;
+/// Size from which a record is loaded only if the container has room for it. The heap's free memory
+/// cannot take one of this size.
+const CHECKED_RECORD_BYTES: usize = driver::MMAP_THRESHOLD_BYTES;
 /// Interval at which the recovery thread checks on a shard that it waits for.
 const POLL_INTERVAL: Duration = Duration::from_micros(100);
 
@@ -212,6 +216,10 @@ pub struct LoadRouter<F = fn(ShardId)> {
     batches: Vec<Batches>,
     round: Round,
     trimmer: Option<HeapTrimmer>,
+    /// Measures the memory at whose end the kernel kills the node.
+    container: Option<MemoryGauge>,
+    /// The batches up to this one may be part of the snapshot, and then add nothing.
+    snapshot_end: Position,
 }
 
 /// The records that have been routed since the shards were last asked to confirm their progress.
@@ -220,6 +228,19 @@ struct Round {
     bytes: usize,
     /// The shards' confirmations of the previous round.
     previous: Option<flume::Receiver<()>>,
+}
+
+/// Whether the first of `records` may need as much memory in the store as its own length.
+fn adds_elements(mut records: &[u8]) -> bool {
+    use Part::{FieldsExpire, FieldsRemoved, MembersRemoved, ScoresRemoved};
+
+    !matches!(
+        Record::next(&mut records),
+        Ok(Some(Record::Part {
+            part: FieldsRemoved | FieldsExpire | MembersRemoved | ScoresRemoved,
+            ..
+        }))
+    )
 }
 
 impl<F> Drop for LoadRouter<F> {
@@ -235,6 +256,11 @@ impl LoadRouter {
         let (mut router, ports) = Self::inline(partition, wakes, |_| ());
         router.trimmer = HeapTrimmer::new();
         (router, ports)
+    }
+
+    /// Makes loading fail if a long record would exceed the limit that `container` measures.
+    pub fn limit_memory(&mut self, container: Option<MemoryGauge>) {
+        self.container = container;
     }
 }
 
@@ -271,6 +297,8 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
                 batches,
                 round: Round::default(),
                 trimmer: None,
+                container: None,
+                snapshot_end: Position(0),
             },
             ports,
         )
@@ -308,6 +336,7 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
         let Some(home) = self.home_of_long_record(&piece) else { return self.chunk(head, &piece) };
 
         let bytes = piece.len();
+        self.make_room(bytes)?;
         self.send(home, LoadItem::Chunk(head.from..head.to, piece))?;
         self.add_to_round(bytes)
     }
@@ -317,9 +346,35 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
         let Some(home) = self.home_of_long_record(&piece) else { return self.batch(at, &piece) };
 
         let bytes = piece.len();
+        if at > self.snapshot_end && adds_elements(&piece) {
+            self.make_room(bytes)?;
+        }
         self.end_batch(home, at, 1)?;
         self.send(home, LoadItem::LongRecord(at, piece))?;
         self.add_to_round(bytes)
+    }
+
+    /// Fails unless the container has room for `bytes` of a long record.
+    pub(super) fn make_room(&mut self, bytes: usize) -> Result<(), Stopped> {
+        if bytes < CHECKED_RECORD_BYTES || self.missing_memory(bytes) == 0 {
+            return Ok(());
+        }
+
+        self.drain()?;
+        driver::trim::trim_heap();
+
+        match self.missing_memory(bytes) {
+            0 => Ok(()),
+            missing => Err(Stopped::Load(LoadError::LongRecord { missing })),
+        }
+    }
+
+    fn missing_memory(&self, bytes: usize) -> u64 {
+        /// For the page tables, and the pages of the files that are being read.
+        const MARGIN_BYTES: u64 = 1 << 20;
+
+        let reading = self.container.as_ref().and_then(MemoryGauge::read);
+        reading.map_or(0, |it| (it.used + bytes as u64 + MARGIN_BYTES).saturating_sub(it.limit))
     }
 
     /// The shard that needs `piece`, if that is a single long record of a collection.
@@ -361,6 +416,7 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
 
     /// Tells all shards that the snapshot is complete, and which journal positions it covers.
     pub(super) fn known(&mut self, known: &Arc<Positions>) -> Result<(), Stopped> {
+        self.snapshot_end = known.latest();
         self.each(|_| LoadItem::Known(known.clone()))
     }
 

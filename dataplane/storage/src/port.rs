@@ -448,7 +448,7 @@ impl JournalPort {
     #[inline]
     pub fn is_behind(&self, was_behind: bool) -> bool {
         let limit = if was_behind { MAX_BACKLOG_BYTES / 2 } else { MAX_BACKLOG_BYTES };
-        self.shared.must_pause(limit)
+        self.shared.must_pause(limit) || store::snapshot::pauses_writes()
     }
 
     /// The last journal position assigned on any shard. Once it is durable, so is every change that
@@ -540,6 +540,11 @@ impl JournalCursor {
     /// primary. The time between calls that return `true` counts as [`JournalDelay::paused`].
     pub fn is_behind(&self) -> bool {
         self.shared.must_pause(MAX_BACKLOG_BYTES)
+    }
+
+    /// The bytes of the batches that wait in memory for the journal writer thread.
+    pub fn waiting_bytes(&self) -> u64 {
+        self.shared.waiting_bytes.load(Ordering::Relaxed)
     }
 
     /// How far the disk is behind.

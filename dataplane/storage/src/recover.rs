@@ -337,10 +337,9 @@ impl<'a, D: Disk> Recovery<'a, D> {
                             homes.chunk(&head, records)?;
                             note_keys(records)?;
                         }
-                        ChunkBody::Long(chunk) => split_chunk(chunk, path, |piece| {
-                            note_keys(&piece)?;
-                            Ok(homes.chunk_piece(&head, piece)?)
-                        })?,
+                        ChunkBody::Long(chunk) => {
+                            send_long_chunk(&head, chunk, path, homes, note_keys)?;
+                        }
                     }
 
                     self.found.snapshot_entries += u64::from(head.entries);
@@ -500,10 +499,12 @@ impl<'a, D: Disk> Recovery<'a, D> {
 }
 
 /// Passes the records of a long chunk of the snapshot `path` to `send`, in pieces.
-fn split_chunk<D: Disk>(
+fn send_long_chunk<D: Disk>(
+    head: &ChunkHead,
     mut chunk: LongChunk<'_, D>,
     path: &Path,
-    mut send: impl FnMut(Vec<u8>) -> Result<(), RecoverError>,
+    homes: &mut LoadRouter<impl FnMut(ShardId)>,
+    mut inspect: impl FnMut(&[u8]) -> Result<(), LoadError>,
 ) -> Result<(), RecoverError> {
     let failed = |error| {
         let error = match error {
@@ -516,10 +517,15 @@ fn split_chunk<D: Disk>(
     let mut splitter = RecordSplitter::default();
     while let Some(mut input) = chunk.next_bytes().map_err(failed)? {
         while let Some(piece) = splitter.next_piece(&mut input).map_err(LoadError::from)? {
-            send(piece)?;
+            inspect(&piece)?;
+            homes.chunk_piece(head, piece)?;
         }
+        homes.make_room(splitter.missing_bytes())?;
     }
-    send(splitter.finish().map_err(LoadError::from)?)
+
+    let piece = splitter.finish().map_err(LoadError::from)?;
+    inspect(&piece)?;
+    Ok(homes.chunk_piece(head, piece)?)
 }
 
 /// A journal segment found on disk.

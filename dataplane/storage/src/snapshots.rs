@@ -19,7 +19,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use base::ids::SlotId;
 use base::time::UnixMs;
@@ -46,6 +46,9 @@ const LOOK: Duration = Duration::from_millis(500);
 /// The same on a disk that writes could fill within that time.
 const TIGHT_LOOK: Duration = Duration::from_millis(20);
 
+/// How long a shard waits for the room to copy a long element, before the snapshot fails.
+const ROOM_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// A chunk buffer, which circulates between a shard and the snapshot thread.
 #[derive(Default)]
 struct Part {
@@ -57,6 +60,8 @@ struct Part {
     last: bool,
     /// Whether the shard owns no slots, so that there is no chunk to write.
     is_blank: bool,
+    /// Whether the shard has given up for lack of memory.
+    lacks_room: bool,
 }
 
 /// Produces one shard's snapshot chunks. Owned by the shard's thread.
@@ -67,6 +72,8 @@ pub struct SnapshotPort {
     seen: u64,
     persistence: Arc<Persistence>,
     walk: Option<Walk>,
+    /// Since when the walk has lacked room.
+    short_since: Option<Instant>,
     /// A buffer for the next chunk.
     spare: Option<Box<Part>>,
     to: Sender<Part>,
@@ -118,7 +125,7 @@ impl SnapshotPort {
             if let Some(recorder) = &mut store.recorder {
                 recorder.snapshot_begins(started, &self.persistence);
             }
-            self.walk = Some(Walk::new(store.own_slots()).with_catalog());
+            self.walk = Some(Walk::new(store.own_slots()).with_catalog().asking_for_room());
             // Lets the shard preempt storage threads on its core during the snapshot.
             thread_scheduling::set(TimeSlice::Short);
         }
@@ -146,7 +153,19 @@ impl SnapshotPort {
             self.spare = Some(part);
             return SnapshotStep::Held(slot);
         }
-        part.last = walk.is_done();
+
+        self.short_since = walk.lacks_room().then(|| self.short_since.unwrap_or_else(Instant::now));
+        if self.short_since.is_some_and(|since| since.elapsed() < ROOM_TIMEOUT) {
+            self.spare = Some(part);
+            return SnapshotStep::Waiting;
+        }
+        part.lacks_room = self.short_since.take().is_some();
+        if part.lacks_room {
+            part.chunk.continues = false;
+            store.recorder.iter_mut().for_each(|recorder| recorder.unfollow());
+        }
+
+        part.last = walk.is_done() || part.lacks_room;
         if part.last {
             self.walk = None;
             thread_scheduling::set(TimeSlice::Default);
@@ -186,6 +205,7 @@ impl Snapshots {
                     seen: 0,
                     persistence: persistence.clone(),
                     walk: None,
+                    short_since: None,
                     spare: None,
                     to,
                     back,

@@ -113,6 +113,10 @@ pub struct LocalState {
     pub capacity: Capacity,
     /// What the node's memory has left; `None` while that is ample.
     pub room: Option<crate::NodeRoom>,
+    /// The last batch that this primary has sent to a standby cluster which is following it.
+    pub standby_sent: Option<Offset>,
+    /// The memory that the backlog must leave free, for a long message that this standby is receiving.
+    pub reserved_bytes: u64,
     /// The setting `repl-backlog-size`.
     pub backlog_size: BacklogSize,
     /// The hash slot assignment (which slots to serve, pause and delete) that all shards have
@@ -215,7 +219,10 @@ impl Context {
     pub(super) fn backlog_limit(&self) -> u64 {
         let limit = self.local.backlog_size.limit(self.local.capacity.used);
 
-        room::current().map_or(limit, |room| limit.min(room.cache_limit(self.log.backlog_bytes())))
+        room::current().map_or(limit, |room| {
+            let available = room.cache_limit(self.log.backlog_bytes());
+            limit.min(available.saturating_sub(self.local.reserved_bytes).max(room.unit))
+        })
     }
 
     /// What the memory of another node has left; `None` if that is ample or unknown.

@@ -121,6 +121,11 @@ impl Follower {
     }
 
     pub(super) fn tick(&mut self, cx: &mut Context) {
+        // The keys may have taken the backlog's room since the last batch.
+        if cx.local.room.is_some() {
+            cx.log.trim(cx.backlog_limit(), Offset::MAX);
+        }
+
         self.read_lease.activate(cx);
         self.acknowledge(cx);
         let silence = cx.now.since(self.silent_since);

@@ -53,7 +53,7 @@ pub use read_lease::ReadLease;
 pub use replicator::{Counters, Progress, ReplicaState, Replicator, Role};
 pub use topology::{
     ConfirmedPositions, Endpoint, FailoverRequest, IncompatibleNode, ReplicaInfo, ReplicaPositions,
-    ShardReplica, ShardReplication, Topology, Upstream,
+    ReplicaRoom, ShardReplica, ShardReplication, Topology, Upstream,
 };
 pub use wire::WireError;
 

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use base::replica_map::Epoch;
+use base::room::{self, Need};
 use store::journal::BatchHead;
 
 /// Maximum number of blocks that one trim frees, so that a lowered limit delays no heartbeat.
@@ -191,15 +192,20 @@ impl Log {
     }
 
     /// Shrinks the replication backlog towards `max_bytes` by dropping its oldest data, but keeps
-    /// everything after the offset `needed_after`.
+    /// everything after the offset `needed_after`. The newest block stays while it leaves ample room.
     pub(super) fn trim(&mut self, max_bytes: u64, needed_after: Offset) {
-        let min_blocks = self.backlog.len().saturating_sub(MAX_TRIMMED_BLOCKS).max(1);
+        let min_blocks = self.backlog.len().saturating_sub(MAX_TRIMMED_BLOCKS);
         while self.backlog.len() > min_blocks
             && self.backlog_bytes() > max_bytes
             && self.backlog.front().is_some_and(|(_, block)| block.last() <= needed_after)
+            && (self.backlog.len() > 1 || !room::has(Need::Spare, self.backlog_bytes() as usize))
         {
             self.backlog.pop_front();
         }
+    }
+
+    pub(super) fn clear_backlog(&mut self) {
+        self.backlog.clear();
     }
 
     pub(super) fn backlog_bytes(&self) -> u64 {
@@ -226,5 +232,27 @@ impl Log {
     pub(super) fn block_after(&self, offset: Offset) -> Option<(LogPosition, Block)> {
         let (_, block) = self.entry_after(offset).filter(|_| self.can_resume(offset))?;
         Some((self.history.position_at(offset)?, block.after(offset)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base::room::Room;
+
+    use super::*;
+
+    #[test]
+    fn a_long_newest_block_is_freed_only_if_room_is_short_and_no_replica_needs_it() {
+        let full = || Some(Room { free: 0, unit: 1, has_mostly_keys: true, kept_for_copies: 0 });
+        let mut log = Log::new(None);
+        log.append(Block { epoch: 1, first: 1, count: 1, bytes: Arc::new(vec![0; 1_000]) });
+
+        log.trim(100, Offset::MAX);
+        room::with_source(full, || log.trim(100, 0));
+        assert!(log.can_resume(0));
+
+        room::with_source(full, || log.trim(100, 1));
+        assert_eq!(log.backlog_bytes(), 0);
+        assert!(log.can_resume(1));
     }
 }

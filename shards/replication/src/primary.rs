@@ -302,16 +302,18 @@ impl Primary {
         step == FailoverStep::Drain
     }
 
-    /// The lowest offset up to which a follower has been sent the log, unless that follower is slow or
-    /// beyond the configured backlog. When the backlog shrinks for lack of memory, it keeps what
-    /// follows, and writers wait instead. A resync could otherwise never end.
+    /// The lowest offset up to which a follower or the standby has been sent the log, unless that is
+    /// excluded as slow, or beyond the configured backlog. When the backlog shrinks for lack of memory,
+    /// it keeps what follows, and writers wait instead. A resync could otherwise never end.
     fn oldest_sent(&self, cx: &Context) -> Option<Offset> {
         cx.local.room?;
         let max_bytes = cx.local.backlog_size.limit(cx.local.capacity.used);
 
-        let feeds = self.feeds.iter().filter(|(node, _)| !self.delays.is_avoided(cx, **node));
+        let excluded = self.delays.excluded(cx, &self.feeds);
+        let feeds = self.feeds.iter().filter(|(node, _)| !excluded.contains(node));
         feeds
             .filter_map(|(_, feed)| feed.sent_while_advancing(cx.now))
+            .chain(cx.local.standby_sent)
             .filter(|sent| cx.log.bytes_after(*sent) <= max_bytes)
             .min()
     }

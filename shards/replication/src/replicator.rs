@@ -271,9 +271,9 @@ impl Replicator {
 
     /// Appends `count` batches of changes that this node's shards have written to the replication
     /// log. In `bytes`, each is encoded as its length and its journal records.
-    pub fn append(&mut self, bytes: Vec<u8>, count: u64) {
+    pub fn append(&mut self, bytes: impl Into<Arc<Vec<u8>>>, count: u64) {
         let tail = self.cx.log.tail();
-        let bytes = Arc::new(bytes);
+        let bytes = bytes.into();
         let block = Block { epoch: tail.epoch, first: tail.offset + 1, count, bytes };
         self.mover.observe(&block);
         self.cx.log.append(block);
@@ -344,9 +344,16 @@ impl Replicator {
         true
     }
 
-    /// The highest ceiling of keys among the other healthy replicas that are in sync, where `u64::MAX`
-    /// is none. `None` without such a replica.
-    pub fn roomiest_replica(&self) -> Option<u64> {
+    /// Frees the backlog of a node that is not the primary.
+    pub fn drop_backlog(&mut self) {
+        if matches!(self.state, State::Follower(_)) {
+            self.cx.log.clear_backlog();
+        }
+    }
+
+    /// The most room among the other healthy replicas that are in sync, where `u64::MAX` is ample.
+    /// `None` without such a replica.
+    pub fn roomiest_replica(&self) -> Option<NodeRoom> {
         let cx = &self.cx;
         let (primary, _) = self.serving_primary()?;
 
@@ -354,8 +361,11 @@ impl Replicator {
         replicas
             .filter_map(|node| cx.peers.status(*node, cx.now))
             .filter(|status| status.health != Health::Faulted)
-            .map(|status| status.room.map_or(u64::MAX, |room| room.key_ceiling))
-            .max()
+            .map(|status| status.room.unwrap_or(NodeRoom { key_ceiling: u64::MAX, free: u64::MAX }))
+            .reduce(|first, second| NodeRoom {
+                key_ceiling: first.key_ceiling.max(second.key_ceiling),
+                free: first.free.max(second.free),
+            })
     }
 
     /// Advances timers, sends due messages and makes proposals.

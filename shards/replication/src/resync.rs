@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 
 use base::ids::{DbId, SlotId};
+use base::time::UnixMs;
 use store::journal::Record;
 use store::{Hasher, ScanCursor};
 
@@ -80,10 +81,25 @@ impl IncomingResync {
         chunk.records
     }
 
+    /// Whether some parts of a chunk of the primary's `shard` have arrived, but not the last one.
+    pub(super) fn is_amid_chunk(&self, shard: u16) -> bool {
+        self.shards.get(&shard).is_some_and(|shard| !shard.partial_keys.is_empty())
+    }
+
+    /// Appends the records that make the partial keys of the primary's `shard` count as expired. No
+    /// client sees them, and a node that begins to take writes removes them. The last part of a key
+    /// has its real expiry.
+    pub(super) fn hide_partial_keys(&self, shard: u16, out: &mut Vec<u8>) {
+        for key in self.shards.get(&shard).into_iter().flat_map(|shard| &shard.partial_keys) {
+            let expires = Some(UnixMs(1));
+            Record::Expiry { db: key.db, slot: key.slot, key: &key.name, expires }.encode(out);
+        }
+    }
+
     /// Appends the records that must precede the replicated `batch`: they remove the partial keys that
     /// a SWAPDB in it would move to another database, where the primary does not expect them. The
     /// primary sends those keys again from their start.
-    fn prepare_for(&mut self, mut batch: &[u8], out: &mut Vec<u8>) {
+    pub(super) fn prepare_for(&mut self, mut batch: &[u8], out: &mut Vec<u8>) {
         if self.shards.values().all(|shard| shard.partial_keys.is_empty()) {
             return;
         }

@@ -114,6 +114,30 @@ pub struct ConfirmedPositions {
     pub received: ReplicaPositions,
     /// The journal positions up to which the replicas have changes on disk, for WAITAOF.
     pub durable: ReplicaPositions,
+    /// The memory that the roomiest replica has left for a long write.
+    pub room: ReplicaRoom,
+}
+
+/// The bytes that a replica has left for data in transit. The default is ample.
+#[derive(Debug)]
+pub struct ReplicaRoom(AtomicU64);
+
+impl Default for ReplicaRoom {
+    fn default() -> Self {
+        Self(AtomicU64::new(u64::MAX))
+    }
+}
+
+impl ReplicaRoom {
+    /// Publishes the free bytes. `None` is ample.
+    pub fn set(&self, bytes: Option<u64>) {
+        self.0.store(bytes.unwrap_or(u64::MAX), Ordering::Relaxed);
+    }
+
+    /// Whether the replica has room for `bytes`.
+    pub fn has(&self, bytes: usize) -> bool {
+        bytes as u64 <= self.0.load(Ordering::Relaxed)
+    }
 }
 
 /// The journal position of each in-sync replica, stored as the position plus one.

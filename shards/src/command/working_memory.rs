@@ -189,16 +189,21 @@ impl Shard {
             return true;
         }
 
-        // The ceiling grants half of a replica's room, which has some units more for such peaks.
-        let below_ceiling = self.memory_ceiling.saturating_sub(self.node_memory_estimate());
-        let fits_replicas =
-            self.replication.is_none() || bytes / 2 <= below_ceiling as usize + room::unit();
-
-        let has_room = fits_replicas && room::claim(Need::Work, bytes);
+        let has_room = self.fits_replicas(bytes) && room::claim(Need::Work, bytes);
         if !has_room {
             self.refused_bytes.set(bytes);
         }
         has_room
+    }
+
+    /// Whether the roomiest replica can take a write that needs `bytes` here. Those cover the two
+    /// copies that a replica holds: the message and the value.
+    fn fits_replicas(&self, bytes: usize) -> bool {
+        let Some(replication) = &self.replication else { return true };
+
+        // The ceiling grants half of a replica's room, and counts the writes since its last report.
+        let below_ceiling = self.memory_ceiling.saturating_sub(self.node_memory_estimate());
+        bytes / 2 <= below_ceiling as usize + room::unit() && replication.confirmed.room.has(bytes)
     }
 }
 

@@ -129,3 +129,63 @@ fn a_journal_full_of_deletions_loads_under_the_limit_that_held_it() {
     assert_eq!(client.call("DBSIZE").int(), (SMALL_KEYS / 10 + LARGE_KEYS) as i64);
     assert!(client.call("GET s10").text() == small);
 }
+
+/// Stores one long element with ample memory, as 0.5.0 could before other keys filled the node.
+fn store_elsewhere(container: &mut Container, command: &[&str], is_saved: bool) {
+    let unconfined = Options { cgroup: None, ..container.options.clone() };
+    container.node.signal(Signal::TERM);
+    container.node.wait(SOON);
+
+    container.node = Node::start_with(unconfined);
+    container.wait_for_keys();
+    let mut client = container.node.client();
+    assert!(!client.command(command).is_error());
+    if is_saved {
+        assert_eq!(client.call("SAVE"), Value::ok());
+    }
+}
+
+#[test]
+#[ignore = "all: needs root"]
+fn a_huge_element_loads_with_one_further_copy() {
+    let element = "e".repeat(42_000_000);
+    let commands: [&[&str]; 5] = [
+        &["HSET", "key", "a", "1", "field", &element, "b", "2", "c", "3"],
+        &["LPUSH", "key", "a", &element, "b"],
+        &["SADD", "key", "a", &element, "b", "c"],
+        &["ZADD", "key", "1", "a", "2", &element],
+        &["XADD", "key", "*", "field", &element],
+    ];
+
+    for (number, command) in commands.into_iter().enumerate() {
+        let mut container = Container::start("huge-element", "4");
+        store_elsewhere(&mut container, command, number % 2 == 0);
+
+        let mut client = container.restart();
+        assert!(client.call("MEMORY USAGE key").int() > 42_000_000, "{}", command[0]);
+    }
+}
+
+#[test]
+#[ignore = "all: needs root"]
+fn an_element_that_cannot_load_ends_the_node_with_a_message() {
+    let element = "e".repeat(HUGE_MEGABYTES * 1_000_000);
+
+    for is_saved in [false, true] {
+        let mut container = Container::start("too-huge-element", "1");
+        store_elsewhere(&mut container, &["RPUSH", "key", &element], is_saved);
+        container.node.signal(Signal::TERM);
+        container.node.wait(SOON);
+
+        let output = Node::try_start(container.options.clone()).map_or_else(
+            |output| output,
+            |mut node| {
+                assert!(!node.wait(SOON).success());
+                node.output()
+            },
+        );
+
+        assert_eq!(container.group.kills(), 0);
+        assert!(output.contains("raise the memory limit"), "{output}");
+    }
+}

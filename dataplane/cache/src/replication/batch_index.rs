@@ -1,7 +1,7 @@
 //! Passes replicated batches to the shards and the journal as ranges of shared blocks.
 //!
 //! The replication thread limits a replica's rate, so it only notes where each shard's records are.
-//! A thread that needs them in one piece copies them itself.
+//! A thread that needs short ones in one piece copies them itself. Long ones are never copied.
 //!
 //! ```text
 //! block     | head | a | b | c | head | d |
@@ -13,7 +13,10 @@ use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use shards::partition::Partition;
-use store::journal::{Batches, Position, Record, RecordError};
+use store::journal::{Batches, Position, Record, RecordError, Records};
+
+/// Size up to which a shard copies its runs of a batch into one piece.
+const MAX_GATHERED_BYTES: usize = 256 << 10;
 
 /// The records of one batch, or some of them, in a shared block.
 #[derive(Clone, Debug)]
@@ -96,6 +99,7 @@ struct Run {
 pub(crate) struct BatchIndex {
     blocks: Vec<Arc<Vec<u8>>>,
     runs: Vec<Run>,
+    bytes: usize,
 }
 
 impl BatchIndex {
@@ -110,12 +114,14 @@ impl BatchIndex {
         }
 
         let block = self.blocks.len() - 1;
+        self.bytes += records.range.len();
         self.runs.push(Run { position, block, range: records.range.clone() });
     }
 
     /// Removes the batch at `position`.
     pub(super) fn remove(&mut self, position: Position) {
         self.runs.retain(|run| run.position != position);
+        self.bytes = self.runs.iter().map(|run| run.range.len()).sum();
     }
 
     fn batches(&self) -> impl Iterator<Item = &[Run]> {
@@ -124,6 +130,11 @@ impl BatchIndex {
 
     fn bytes_of(&self, run: &Run) -> &[u8] {
         &self.blocks[run.block][run.range.clone()]
+    }
+
+    /// The size of all records.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// The position of each batch.
@@ -136,7 +147,8 @@ impl BatchIndex {
         self.runs.last().map(|run| run.position)
     }
 
-    /// Visits the position and the records of each batch, until `visit` fails.
+    /// Visits the position and the records of each batch, until `visit` fails. A long batch may be
+    /// visited in several parts.
     pub(crate) fn try_for_each<E>(
         &self,
         mut visit: impl FnMut(Position, &[u8]) -> Result<(), E>,
@@ -150,21 +162,34 @@ impl BatchIndex {
             }
 
             // The loader prefetches the keys of one call together.
+            let bytes: usize = runs.iter().map(|run| run.range.len()).sum();
             gathered.clear();
-            gathered.reserve(runs.iter().map(|run| run.range.len()).sum());
-            runs.iter().for_each(|run| gathered.extend_from_slice(self.bytes_of(run)));
+            gathered.reserve(bytes.min(MAX_GATHERED_BYTES));
+
+            for run in runs {
+                if gathered.len() + run.range.len() <= MAX_GATHERED_BYTES {
+                    gathered.extend_from_slice(self.bytes_of(run));
+                } else {
+                    visit(run.position, &gathered)?;
+                    visit(run.position, self.bytes_of(run))?;
+                    gathered.clear();
+                }
+            }
             visit(runs[0].position, &gathered)?;
         }
         Ok(())
     }
 
-    /// Copies the batches into a buffer for the journal.
+    /// Puts the batches into a buffer for the journal.
     pub(super) fn to_batches(&self) -> Box<Batches> {
         let mut batches = Box::<Batches>::default();
-        batches.records().reserve_once(self.runs.iter().map(|run| run.range.len()).sum());
+        let copied = self.runs.iter().map(|run| Records::bytes_to_copy(run.range.len()));
+        batches.records().reserve_once(copied.sum());
 
         for runs in self.batches() {
-            runs.iter().for_each(|run| batches.records().push_encoded(self.bytes_of(run)));
+            for run in runs {
+                batches.records().push_shared(&self.blocks[run.block], run.range.clone());
+            }
             batches.end(runs[0].position);
         }
         batches
@@ -223,6 +248,36 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn long_runs_reach_the_shard_and_the_journal_without_a_copy() {
+        let block: Arc<Vec<u8>> = Arc::new((0..=255).cycle().take(1 << 20).collect());
+        let runs = [(1, 0..10), (1, 20..500_000), (1, 500_010..500_020), (2, 600_000..1 << 20)];
+        let mut index = BatchIndex::default();
+        for (position, range) in runs.clone() {
+            index.push(Position(position), &SharedRecords { block: &block, range });
+        }
+        let expected: Vec<u8> = runs.into_iter().flat_map(|run| block[run.1].to_vec()).collect();
+
+        let mut applied = Vec::new();
+        let visited: Result<(), ()> = index.try_for_each(|_, records| {
+            assert!(records.len() <= 10 || block.as_ptr_range().contains(&records.as_ptr()));
+            applied.extend_from_slice(records);
+            Ok(())
+        });
+        assert!(visited.is_ok() && applied == expected);
+
+        let mut batches = index.to_batches();
+        let mut journaled = Vec::new();
+        for number in 0..2 {
+            let mut batch = Vec::new();
+            batches.pieces(number, &mut |piece| batch.extend_from_slice(piece));
+            assert_eq!(batch.len(), batches.file_bytes(number));
+            journaled.extend_from_slice(&batch[store::journal::BatchHead::BYTES..]);
+        }
+        assert!(journaled == expected);
+        assert!(batches.records().capacity() < 100);
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -48,6 +48,8 @@ pub(super) struct Disk {
     journal: Option<JournalCursor>,
     unsent: BatchIndex,
     jobs: flume::Sender<Job>,
+    /// The size of the batches in `jobs`.
+    queued_bytes: Arc<AtomicU64>,
     checkpoints: Arc<OperationTimer>,
     thread: JoinHandle<()>,
 }
@@ -62,10 +64,15 @@ impl Disk {
         let journal = port.as_ref().map(JournalPort::cursor);
         let checkpoints = Arc::<OperationTimer>::default();
         let timer = checkpoints.clone();
+        let queued_bytes = Arc::<AtomicU64>::default();
+        let queued = queued_bytes.clone();
         let work = move || {
             for job in queue {
                 match (job, &mut port) {
-                    (Job::Append(batches), Some(port)) => append(port, batches.to_batches()),
+                    (Job::Append(batches), Some(port)) => {
+                        append(port, batches.to_batches());
+                        queued.fetch_sub(batches.bytes() as u64, Ordering::Release);
+                    }
                     (Job::Append(_), None) => {}
                     (Job::Checkpoint(checkpoint), _) => {
                         if let Err(error) =
@@ -81,7 +88,15 @@ impl Disk {
             }
         };
         let thread = std::thread::Builder::new().name("replica-disk".into()).spawn(work)?;
-        Ok(Self { shared, journal, unsent: BatchIndex::default(), jobs, checkpoints, thread })
+        Ok(Self {
+            shared,
+            journal,
+            unsent: BatchIndex::default(),
+            jobs,
+            queued_bytes,
+            checkpoints,
+            thread,
+        })
     }
 
     pub(super) fn has_journal(&self) -> bool {
@@ -128,6 +143,12 @@ impl Disk {
         self.jobs.len() > MAX_JOBS || self.journal.as_ref().is_some_and(JournalCursor::is_behind)
     }
 
+    /// The size of the batches that are in memory until the journal has written them.
+    pub(super) fn unwritten_bytes(&self) -> u64 {
+        let queued = self.queued_bytes.load(Ordering::Acquire);
+        queued + self.journal.as_ref().map_or(0, JournalCursor::waiting_bytes)
+    }
+
     /// Assigns the next position in the replication stream to a batch of writes, and buffers it for
     /// the write-ahead log.
     pub(super) fn append(&mut self, batch: &SharedRecords<'_>) -> Position {
@@ -142,6 +163,7 @@ impl Disk {
     /// Passes the buffered batches to the helper thread that writes the journal.
     pub(super) fn flush(&mut self) {
         if !self.unsent.is_empty() {
+            self.queued_bytes.fetch_add(self.unsent.bytes() as u64, Ordering::Relaxed);
             // Cannot fail: the thread runs until this value is dropped.
             let _ = self.jobs.send(Job::Append(std::mem::take(&mut self.unsent)));
         }

@@ -221,6 +221,11 @@ impl Inbox {
         self.frame.is_some() || !self.partial.is_empty() || !self.bulk.head.is_empty()
     }
 
+    /// The size so far of the records of an unfinished message.
+    pub(super) fn bulk_bytes(&self) -> usize {
+        self.bulk.records.len()
+    }
+
     pub(super) fn receive(&mut self, mut bytes: &[u8]) -> Result<Vec<Received>, WireError> {
         let mut received = Vec::new();
 

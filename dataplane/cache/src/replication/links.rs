@@ -148,6 +148,28 @@ impl Links {
         self.close_where(|link| link.peer == Some(peer));
     }
 
+    /// The longest message that is arriving, or waits in [`Self::events`]: its size so far, and its
+    /// sender.
+    pub(super) fn longest_incoming(&self) -> Option<(usize, MemberId)> {
+        let arriving = self.connections.iter();
+        let arriving =
+            arriving.filter_map(|link| Some((link.state.inbox.bulk_bytes(), link.peer?)));
+        let waiting = self.events.iter().filter_map(|event| match event {
+            LinkEvent::Message(from, message) => Some((message.records().len(), *from)),
+            LinkEvent::Reset(_) => None,
+        });
+
+        arriving.chain(waiting).max()
+    }
+
+    /// Closes the link to `peer`, and drops its bulk messages that have not been handled.
+    pub(super) fn reject_incoming(&mut self, peer: MemberId) {
+        self.events.retain(
+            |it| !matches!(it, LinkEvent::Message(from, message) if *from == peer && message.is_bulk()),
+        );
+        self.disconnect(peer);
+    }
+
     pub(super) fn send(&mut self, to: MemberId, message: Message) {
         if let Some(link) = self.established.get(&to).and_then(|key| self.connections.get_mut(*key))
         {

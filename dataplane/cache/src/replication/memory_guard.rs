@@ -10,13 +10,21 @@ use shards::command::STARTUP_BYTES;
 use shards::room::{self, Need, Room, STEP_BYTES};
 use shards::time::Nanos;
 
-use super::session::Session;
+use super::long_messages::LongMessages;
+use super::session::{Resources, Session};
 use crate::shard::CacheHandle;
 
 /// The problem that a replica reports after it has dropped its copy.
 pub const LACKS_MEMORY: &str = "it has too little memory for a copy of the keys";
 /// Time before another resync of as many keys as did not fit, although the estimate says they do.
 const RETRY_DELAY: Nanos = Nanos(60 * Nanos::SECOND.0);
+/// How long a replica that is catching up waits for its queues and its heap to return memory, before
+/// it concludes that the keys do not fit. The primary keeps its backlog for 3 s.
+const DRAIN_TIMEOUT: Nanos = Nanos(2 * Nanos::SECOND.0);
+/// The received writes that may always wait for the shards and the journal.
+const MIN_QUEUE_BYTES: u64 = 512 << 10;
+/// Beyond those, they take at most the spare room divided by this.
+const QUEUE_DIVISOR: u64 = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct MemoryGuard {
@@ -24,6 +32,9 @@ pub(super) struct MemoryGuard {
     /// Whether this replica waits until the set has removed it from the in-sync copies.
     is_leaving: bool,
     previous_keys: u64,
+    /// Since when this replica has stopped catching up, because its room is used up.
+    exhausted_since: Option<Nanos>,
+    long_messages: LongMessages,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -62,16 +73,20 @@ impl Shortage {
         self.is_in_sync && is_spare && keys > ceiling + room.unit / 2
     }
 
+    /// The primary refuses the growth of a needed copy, unless it is of an older release.
     fn must_drop_copy(self) -> bool {
-        // The primary refuses the growth of a needed copy, unless it is of an older release.
-        let is_full = if self.is_in_sync {
-            self.room.free < self.room.unit
-        } else {
-            self.room.above(Need::Work) < 0
-        };
-
-        self.are_keys_growing && is_full
+        self.are_keys_growing && self.room.free < self.room.unit
     }
+
+    /// Whether a replica that is catching up has reached the reserve, which is for needed copies.
+    fn is_exhausted(self) -> bool {
+        !self.is_in_sync && self.room.above(Need::Work) < 0
+    }
+}
+
+/// Whether so many received bytes wait for the shards and the journal that no more should arrive.
+pub(super) fn is_long_queue(bytes: u64) -> bool {
+    bytes > MIN_QUEUE_BYTES && bytes > room::left(Need::Spare) as u64 / QUEUE_DIVISOR
 }
 
 /// The part of a ceiling that the shards take without any key.
@@ -89,19 +104,30 @@ pub(super) fn own_room(node: &[Arc<CacheHandle>]) -> Option<NodeRoom> {
 
 impl MemoryGuard {
     /// Whether this replica must confirm no further writes, so that the primary sends no more.
-    pub(super) fn is_leaving(&self) -> bool {
-        self.is_leaving
+    pub(super) fn holds_primary_back(&self) -> bool {
+        self.is_leaving || self.exhausted_since.is_some()
     }
 
-    pub(super) fn check(&mut self, session: &mut Session, node: &[Arc<CacheHandle>], now: Nanos) {
+    pub(super) fn check(
+        &mut self,
+        session: &mut Session,
+        resources: &mut Resources,
+        node: &[Arc<CacheHandle>],
+        now: Nanos,
+    ) {
         let pressure = &node[0].memory_pressure;
         let replicator = &mut session.replicator;
         let is_primary = replicator.role() == Role::Primary;
 
         let bound = is_primary.then(|| replicator.roomiest_replica()).flatten();
-        let bound = bound.and_then(|ceiling| ceiling.checked_add(startup_bytes(node)));
-        pressure.set_replica_ceiling(bound);
+        let ceiling = bound.and_then(|room| room.key_ceiling.checked_add(startup_bytes(node)));
+        pressure.set_replica_ceiling(ceiling);
+        resources.stores.shared.confirmed_by_replicas.room.set(bound.map(|room| room.free));
 
+        let links = &mut resources.links;
+        let is_stuck = self.long_messages.check(replicator, links, pressure.foreign_bytes(), now);
+
+        let exhausted_since = self.exhausted_since.take();
         let has_left = std::mem::take(&mut self.is_leaving) && !replicator.is_in_sync();
         let primary_bytes = replicator.primary_bytes();
         if let Some(dropped) = self.dropped {
@@ -114,7 +140,17 @@ impl MemoryGuard {
             let shortage = self.shortage(session, node);
             self.is_leaving = shortage.is_some_and(Shortage::must_leave);
 
-            let must_drop = has_left || shortage.is_some_and(Shortage::must_drop_copy);
+            if let Some(shortage) = shortage.filter(|shortage| shortage.is_exhausted()) {
+                self.exhausted_since = exhausted_since.or(shortage.are_keys_growing.then_some(now));
+            }
+            if self.exhausted_since == Some(now) {
+                session.replicator.drop_backlog();
+            }
+
+            let must_drop = has_left
+                || is_stuck
+                || shortage.is_some_and(Shortage::must_drop_copy)
+                || self.exhausted_since.is_some_and(|since| now.since(since) >= DRAIN_TIMEOUT);
             if must_drop && session.replicator.drop_copy() {
                 tracing::warn!("this replica's memory is used up; it drops its copy of the keys");
                 self.dropped = Some(DroppedCopy { at: now, primary_bytes });
@@ -147,7 +183,7 @@ impl MemoryGuard {
             are_keys_growing: keys > previous_keys,
             ceiling,
             is_in_sync: session.replicator.is_in_sync(),
-            other_ceiling: session.replicator.roomiest_replica(),
+            other_ceiling: session.replicator.roomiest_replica().map(|room| room.key_ceiling),
         })
     }
 }
@@ -171,6 +207,24 @@ mod tests {
         assert_eq!(replicas.map(Shortage::must_leave), [false, false, true]);
         assert_eq!(replicas.map(Shortage::must_drop_copy), [false; 3]);
         assert!(full(5, None).must_drop_copy(), "the last resort");
+    }
+
+    #[test]
+    fn the_queues_of_a_replica_shrink_with_its_room() {
+        const MIB: u64 = 1 << 20;
+        fn with_free<const FREE: u64>() -> Option<Room> {
+            Some(Room {
+                free: FREE * MIB,
+                unit: 2 * MIB,
+                has_mostly_keys: true,
+                kept_for_copies: 0,
+            })
+        }
+        let are_long = || [MIB / 4, 4 * MIB, 20 * MIB].map(is_long_queue);
+
+        assert_eq!(are_long(), [false; 3]);
+        assert_eq!(room::with_source(with_free::<100>, are_long), [false, false, true]);
+        assert_eq!(room::with_source(with_free::<10>, are_long), [false, true, true]);
     }
 
     #[test]

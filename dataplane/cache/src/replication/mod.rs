@@ -19,6 +19,7 @@ mod handle;
 mod inline;
 mod links;
 mod liveness;
+mod long_messages;
 mod memory_guard;
 mod placement;
 pub(crate) mod port;

@@ -23,7 +23,7 @@ use crate::shard::KeyShardPin;
 
 /// Capacity of the rings between a shard and the replication thread: commands in one direction,
 /// stream buffers in the other.
-pub(super) const RING_SLOTS: usize = 64;
+const RING_SLOTS: usize = 64;
 
 /// A shard's replication mode, which determines who may change its store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -184,6 +184,8 @@ pub(crate) struct ShardFlags {
     pub(crate) has_dump_turn: AtomicBool,
     /// Whether the shard is sleeping while it holds replies or reads that wait for replication.
     pub(crate) awaits_gate: AtomicBool,
+    /// The size of all replicated writes that the shard has applied.
+    pub(crate) applied_bytes: AtomicU64,
     /// Whether the shard failed to apply a batch of replicated writes.
     pub(crate) has_failed: AtomicBool,
     pub(crate) has_ended: AtomicBool,

@@ -215,6 +215,7 @@ impl Service {
             );
             session.flush(&mut self.node);
             self.shards[0].memory_pressure.set_replica_ceiling(None);
+            self.node.stores.shared.confirmed_by_replicas.room.set(None);
             self.node.stores.reads.publish(GateLease::default(), false);
             self.node.stores.walk(None);
             self.node.stores.dump(false);
@@ -320,7 +321,7 @@ impl Service {
         }
         self.place_keys(session, now.mono);
         if !self.node.placement.is_paused() {
-            self.memory_guard.check(session, &self.shards, now.mono);
+            self.memory_guard.check(session, &mut self.node, &self.shards, now.mono);
             self.receive(session, now);
         }
         if gathers && session.gathers_for(now.mono).is_none() {
@@ -329,7 +330,7 @@ impl Service {
         session.act(&mut self.node, is_stalled, now);
         let always = self.settings.get().durability == Durability::Always;
         let written = self.node.disk.written();
-        let lacks_memory = self.memory_guard.is_leaving();
+        let lacks_memory = self.memory_guard.holds_primary_back();
         let local = session.local_state(&mut self.node, always, lacks_memory, now.mono);
         let local = LocalState {
             health: self.health(session, now.mono),

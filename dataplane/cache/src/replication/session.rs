@@ -14,6 +14,7 @@ use shards::replica_map::{MapChange, Proposal};
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
 use store::journal::{BatchHead, Position, split_records};
+use store::snapshot::pauses_writes;
 
 use super::backup::Backup;
 use super::batch_index::SharedRecords;
@@ -23,6 +24,7 @@ use super::gathering::Gathering;
 use super::handle::ClusterUpdate;
 use super::lease_clock;
 use super::links::Links;
+use super::memory_guard::is_long_queue;
 use super::placement::ReplicaPlacement;
 use super::port::{Mode, Route};
 use super::slots::SlotControl;
@@ -55,6 +57,18 @@ pub(super) struct Resources {
     pub(super) spreading: KeySpreading,
     pub(super) placement: ReplicaPlacement,
     pub(super) data_dir: PathBuf,
+}
+
+impl Resources {
+    /// Whether the journal, the shards or the memory cannot take more replicated writes now.
+    pub(super) fn is_congested(&self) -> bool {
+        let queued_bytes = self.stores.unapplied_bytes() + self.disk.unwritten_bytes();
+
+        self.disk.is_congested()
+            || self.stores.is_congested()
+            || is_long_queue(queued_bytes)
+            || pauses_writes()
+    }
 }
 
 pub(super) struct Session {
@@ -164,14 +178,15 @@ impl Session {
         for output in outputs {
             match output {
                 Output::Batches(bytes, count) => {
-                    let bytes = self.standby.restore_batches(position, bytes);
-                    if records_changes {
-                        node.stores.shared.changes.record(position, &bytes);
-                        node.stores.wake_gated_shards();
-                    }
-                    position.0 += count;
-                    self.gathering.record(bytes.len(), count, now);
-                    self.replicator.append(bytes, count);
+                    self.standby.restore_batches(position, bytes, count, |bytes, count| {
+                        if records_changes {
+                            node.stores.shared.changes.record(position, &bytes);
+                            node.stores.wake_gated_shards();
+                        }
+                        position.0 += count;
+                        self.gathering.record(bytes.len(), count, now);
+                        self.replicator.append(bytes, count);
+                    });
                 }
                 Output::Chunk(chunk) => {
                     let view = self.replicator.primary_view();
@@ -356,9 +371,7 @@ impl Session {
     ) -> LocalState {
         let mode = self.reached_mode(node, now);
         let offset = |position| self.checkpoint.anchor()?.offset_at(position);
-        let is_loading = self.checkpoint.anchor().is_none();
-        let lacks_memory = lacks_memory || is_loading && node.stores.has_long_queue();
-        let is_congested = lacks_memory || node.disk.is_congested() || node.stores.is_congested();
+        let is_congested = lacks_memory || node.is_congested();
         let durable = offset(node.disk.written());
         if mode == Some(StoreMode::Replica) && !is_congested {
             self.confirmed = if always { durable } else { offset(node.disk.end()) };
@@ -374,6 +387,8 @@ impl Session {
             confirmed: self.confirmed,
             durable,
             is_congested,
+            standby_sent: self.standby.pair.sent(now),
+            reserved_bytes: self.standby.pair.needed_bytes().unwrap_or(0),
             has_clients: !node.stores.has_drained_clients(),
             has_waiting_reads: node.stores.reads.has_waiting_reads(now),
             successor: self.failover.poll(&node.stores.shared, &self.replicator, now),
@@ -506,7 +521,7 @@ impl Session {
         let confirmed = &node.stores.shared.confirmed_by_replicas;
         confirmed.received.set(in_sync().filter_map(|replica| position(replica.confirmed?)));
         confirmed.durable.set(in_sync().filter_map(|replica| position(replica.durable?)));
-        node.stores.set_gate(gate.lease_until, unconfirmed, gate.is_behind);
+        node.stores.set_gate(gate.lease_until, unconfirmed, gate.is_behind || pauses_writes());
         let lease = GateLease::new(self.replicator.read_lease(), anchor);
         if node.stores.reads.publish(lease, self.replicator.is_in_sync()) {
             node.stores.wake_gated_shards();

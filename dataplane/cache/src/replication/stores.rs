@@ -41,12 +41,19 @@ struct ShardChannel {
     /// Commands for which the ring had no room.
     overflow: VecDeque<Box<PinnedCommand>>,
     to_apply: BatchIndex,
+    /// The size of all replicated writes that have left `to_apply`.
+    sent_bytes: u64,
     liveness: Liveness,
 }
 
 impl ShardChannel {
     fn send(&mut self, command: Command, pin: Option<&Arc<KeyShardPin>>) {
         self.overflow.push_back(Box::new(PinnedCommand { command, _pin: pin.cloned() }));
+    }
+
+    fn take_batches(&mut self) -> BatchIndex {
+        self.sent_bytes += self.to_apply.bytes() as u64;
+        std::mem::take(&mut self.to_apply)
     }
 
     /// Returns a buffer whose batches have been merged to the shard, unless it is too large to keep.
@@ -101,6 +108,7 @@ impl Stores {
             waker,
             overflow: VecDeque::new(),
             to_apply: BatchIndex::default(),
+            sent_bytes: 0,
             liveness: Liveness::new(shard.clock.clone(), now),
         };
         let channels: Vec<ShardChannel> =
@@ -258,12 +266,16 @@ impl Stores {
         self.channels.iter().any(|channel| !channel.overflow.is_empty())
     }
 
-    /// Whether a shard has more commands queued than the node's room allows, were each a long element.
-    pub(super) fn has_long_queue(&self) -> bool {
-        let slots = super::port::RING_SLOTS;
-        let unused = slots - LONGEST_ELEMENT.affordable(slots);
+    /// The size of the replicated writes that the shards have been sent, and have not applied.
+    pub(super) fn unapplied_bytes(&self) -> u64 {
+        let shards = self.channels.iter().zip(&self.shared.shards);
 
-        self.channels.iter().any(|channel| !channel.rings.commands.has_room_beside(unused))
+        shards
+            .filter(|(_, flags)| !flags.has_ended.load(Ordering::Relaxed))
+            .map(|(channel, flags)| {
+                channel.sent_bytes - flags.applied_bytes.load(Ordering::Relaxed)
+            })
+            .sum()
     }
 
     /// Whether some shard is hung: it has stopped reading the replication thread's periodic
@@ -389,7 +401,7 @@ impl Stores {
         let (pin, is_load) = (self.apply_pin.take(), std::mem::take(&mut self.has_resync_keys));
         let command = if is_load { Command::Load } else { Command::Apply };
         for channel in self.channels.iter_mut().filter(|channel| !channel.to_apply.is_empty()) {
-            let batches = std::mem::take(&mut channel.to_apply);
+            let batches = channel.take_batches();
             channel.send(command(batches), pin.as_ref());
         }
     }
@@ -399,7 +411,7 @@ impl Stores {
         let (pin, shards) = (self.apply_pin.take(), self.channels.len());
         let pending = (self.partition.key_shards() > 1).then(|| Arc::new(AtomicUsize::new(shards)));
         for channel in &mut self.channels {
-            let batches = std::mem::take(&mut channel.to_apply);
+            let batches = channel.take_batches();
             channel.send(Command::ApplyAsStandby(batches, pending.clone()), pin.as_ref());
         }
     }

@@ -14,7 +14,7 @@ use shards::ids::{ClientId, DbId, SlotId};
 use shards::stripes::StripeSet;
 use shards::time::{Nanos, Now};
 use store::Store;
-use store::journal::{BatchHead, Loader, Position, Recorder, Records, SlotRange, WholeValues};
+use store::journal::{BatchHead, Loader, Position, Recorder, SlotRange, WholeValues};
 use store::snapshot::{Chunk, Walk};
 
 use super::rebalance::SharedRebalance;
@@ -34,6 +34,13 @@ const FREE_CHUNK_BYTES: usize = 512;
 
 /// Maximum capacity of the buffer that a scan keeps for its next step.
 const MAX_KEPT_CHUNK_BYTES: usize = 256 << 10;
+
+/// Size of applied batches above which a snapshot that is amid one of their keys starts that key
+/// again, since following the changes takes further copies of them.
+const MAX_FOLLOWED_BYTES: usize = 1 << 20;
+
+/// How long a scan waits for the room to copy a long element, before it logs that.
+const ROOM_WARNING_DELAY: Nanos = Nanos(10 * Nanos::SECOND.0);
 
 /// The client ID under which the shard dumps its keys for the backup before a full resync. Real
 /// clients are numbered from 1.
@@ -57,6 +64,28 @@ struct OutgoingWalk {
     /// Whether the scan that sends keys to another node is partway through a large collection, so
     /// that concurrent changes to that collection are being tracked.
     is_following: bool,
+    /// When the scan reports that it lacks room, if it does.
+    warn_at: Option<Nanos>,
+}
+
+impl OutgoingWalk {
+    fn walk_of(slots: SlotRange) -> Walk {
+        Walk::new(slots).with_strings_in_parts().asking_for_room()
+    }
+
+    /// Logs once that the scan has been waiting for room.
+    fn report_shortage(&mut self) {
+        let now = lease_clock();
+        let warn_at = self.warn_at.get_or_insert(now.after(ROOM_WARNING_DELAY));
+
+        if now >= *warn_at {
+            *warn_at = Nanos(u64::MAX);
+            tracing::warn!(
+                "cannot send the keys to another node: too little free memory for a copy of a \
+                 collection's longest element; delete keys or raise the limit"
+            );
+        }
+    }
 }
 
 pub(super) struct ShardMember {
@@ -202,10 +231,14 @@ impl ShardMember {
         let loader = Loader::new(slots.clone());
         let store = &mut shard.store;
         // A snapshot that is amid a large collection must see its changes, which only the recorder shows.
-        let idle_recorder = store.recorder.take_if(|recorder| !recorder.is_following());
+        let is_long = batches.bytes() > MAX_FOLLOWED_BYTES;
+        let mut idle_recorder = store.recorder.take_if(|it| is_long || !it.is_following());
         let mark = store.recorder.as_mut().map(|recorder| recorder.mark());
         let load = |store: &mut Store| {
             batches.try_for_each(|at, mut records| {
+                if is_long && let Some(recorder) = &mut idle_recorder {
+                    recorder.note_unrecorded(records);
+                }
                 if let Some((marker, end)) = self.verification.find_marker(records) {
                     loader.batch(store, at, &records[..end], now)?;
                     self.verification.begin_dump(marker, &slots, store);
@@ -224,6 +257,7 @@ impl ShardMember {
             None => store.recorder = idle_recorder,
         }
         self.applied = batches.last_position().or(self.applied);
+        self.port.flags().applied_bytes.fetch_add(batches.bytes() as u64, Ordering::Relaxed);
         if let Err(error) = applied {
             tracing::error!(%error, "cannot apply the primary's changes");
             self.port.flags().has_failed.store(true, Ordering::Release);
@@ -352,11 +386,12 @@ impl ShardMember {
             rest.reverse();
             Some(OutgoingWalk {
                 id,
-                walk: Walk::new(rest.pop()?).with_catalog().with_strings_in_parts(),
+                walk: OutgoingWalk::walk_of(rest.pop()?).with_catalog(),
                 chunk: Chunk::default(),
                 rest,
                 is_held: false,
                 is_following: false,
+                warn_at: None,
             })
         };
         if std::mem::replace(&mut self.walk, walk.and_then(new)).is_some_and(|old| old.is_following)
@@ -428,25 +463,29 @@ impl ShardMember {
         walk.is_held = true;
         let mut recorder =
             shard.store.recorder.take_if(|it| walk.is_following || !it.is_following())?;
-        let (chunk, mut records, mut lent) = (&mut walk.chunk, Vec::new(), Vec::new());
+        let chunk = &mut walk.chunk;
+        let mut lent = Vec::new();
         let taken = walk.walk.step(&shard.store, &mut recorder, end, chunk);
-        chunk.records.pieces(&mut |piece| records.extend_from_slice(piece));
-        chunk.records.clear(&mut lent);
-        if chunk.records.capacity() > MAX_KEPT_CHUNK_BYTES {
-            chunk.records = Records::default();
-        }
+        let records = chunk.records.take_bytes(MAX_KEPT_CHUNK_BYTES, &mut lent);
         lent.into_iter().for_each(|id| recorder.take_back(id));
         (walk.is_following, walk.is_held) = (recorder.is_following(), taken.is_err());
         shard.store.recorder = Some(recorder);
         if let Err(slot) = taken {
             return Some(slot);
         }
+        if walk.walk.lacks_room() {
+            walk.is_held = true;
+            walk.report_shortage();
+            return None;
+        }
+
+        walk.warn_at = None;
         let range = (!chunk.continues).then_some((chunk.head.from, chunk.head.to));
         let chunk = ResyncChunk { resync: walk.id, shard: shard.id.0, range, records };
         if walk.walk.is_done()
             && let Some(slots) = walk.rest.pop()
         {
-            walk.walk = Walk::new(slots).with_strings_in_parts();
+            walk.walk = OutgoingWalk::walk_of(slots);
         }
         self.walk.take_if(|walk| walk.walk.is_done());
         self.send_chunk(StreamBuffer { chunk: Some((end, chunk)), ..StreamBuffer::default() });

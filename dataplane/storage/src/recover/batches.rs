@@ -145,6 +145,7 @@ impl<'a, D: Disk> FrameReader<'a, D> {
             while let Some(piece) = splitter.next_piece(&mut input).map_err(LoadError::from)? {
                 router.batch_piece(at, piece)?;
             }
+            router.make_room(splitter.missing_bytes())?;
         }
 
         let piece = splitter.finish().map_err(LoadError::from)?;

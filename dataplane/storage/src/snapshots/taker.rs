@@ -25,6 +25,9 @@ use crate::snapshot_file::{FinishedSnapshot, SnapshotWriter, remove_outdated};
 /// A buffer that a long element has enlarged beyond this is freed, not reused.
 const MAX_KEPT_CHUNK_BYTES: usize = 512 << 10;
 
+const NO_ROOM: &str = "too little free memory for a copy of a collection's longest element; \
+    delete keys or raise the limit";
+
 const LOG_TARGET: &str = "dataplane::storage::snapshots";
 
 /// What must happen before the next [`SnapshotTaker::step`] can make progress.
@@ -264,6 +267,9 @@ impl<D: Disk> Collection<D> {
             {
                 has_progressed = true;
                 self.open_lane = part.chunk.continues.then_some(number);
+                if part.lacks_room {
+                    self.file = Err(io::Error::other(NO_ROOM));
+                }
                 match &mut self.file {
                     Ok(file) if !part.is_blank => {
                         if let Err(error) = file.add(&mut part.chunk, &mut part.returned) {

@@ -1,19 +1,16 @@
 //! The stream of one session at the standby: it turns the source's messages into the standby's batches.
 
-use std::collections::BTreeMap;
-
 use store::ScanCursor;
 use store::journal::{Record, RecordError, split_records};
 
 use super::cursor::{Cursor, copy_records};
+use super::reassembly::Reassembly;
 use crate::log::{Block, LogPosition};
-use crate::message::{Body, Message, ResyncChunk};
+use crate::message::{Body, ResyncChunk};
 use crate::resync::IncomingResync;
 
 /// Size from which a batch ends at the next boundary of the source's batches.
 const BATCH_BYTES: usize = if cfg!(test) { 256 } else { 128 << 10 };
-/// Capacity of the input buffer that is kept after a long message.
-const KEPT_INPUT_BYTES: usize = 1 << 20;
 
 /// Why a standby cannot use the stream of its source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -42,14 +39,10 @@ pub(super) struct IncomingStream {
     pub(super) received: u64,
     /// Whether the standby has allowed this session to begin with a full resync.
     pub(super) may_resync: bool,
-    /// The received part of the next message.
-    input: Vec<u8>,
+    input: Reassembly,
     /// The position of the last batch received.
     position: Option<LogPosition>,
     resync: Option<IncomingResync>,
-    /// The parts so far of each shard's chunk. They are applied together, because a standby serves
-    /// reads during a resync, and may keep an incomplete copy.
-    chunk_parts: BTreeMap<u16, Vec<u8>>,
     /// The records of the unfinished batch.
     open: Vec<u8>,
 }
@@ -60,10 +53,9 @@ impl IncomingStream {
             session,
             received: 0,
             may_resync,
-            input: Vec::new(),
+            input: Reassembly::default(),
             position,
             resync: None,
-            chunk_parts: BTreeMap::new(),
             open: Vec::new(),
         }
     }
@@ -72,29 +64,22 @@ impl IncomingStream {
         self.resync.as_ref().map(IncomingResync::percent)
     }
 
+    /// The further memory that the unfinished message will take: its rest, and then one copy.
+    pub(super) fn needed_bytes(&self) -> usize {
+        self.input.message_bytes().saturating_add(self.input.missing_bytes())
+    }
+
     /// Consumes the next bytes of the stream. After an error, the finished batches are still valid.
     pub(super) fn receive(
         &mut self,
-        bytes: &[u8],
+        mut bytes: &[u8],
         writer: &mut BatchWriter<'_>,
     ) -> Result<(), StreamError> {
         self.received += bytes.len() as u64;
-        let mut input = std::mem::take(&mut self.input);
-        input.extend_from_slice(bytes);
-        let mut rest = &input[..];
-        while let Some((length, body)) = rest.split_first_chunk()
-            && let Some((message, after)) =
-                body.split_at_checked(u64::from_le_bytes(*length) as usize)
-        {
-            self.handle(Message::decode(message).map_err(|_| StreamError::Message)?.body, writer)?;
-            rest = after;
+        while let Some(message) = self.input.next_message(&mut bytes)? {
+            self.handle(message.body, writer)?;
         }
-        let consumed = input.len() - rest.len();
-        if consumed > 0 {
-            input.drain(..consumed);
-            input.shrink_to(KEPT_INPUT_BYTES);
-        }
-        self.input = input;
+
         if !self.open.is_empty() || writer.cursor.position != self.copy_position() {
             self.end_batch(writer);
         }
@@ -141,6 +126,10 @@ impl IncomingStream {
         writer: &mut BatchWriter<'_>,
     ) -> Result<(), StreamError> {
         for (offset, records) in (block.first..).zip(block.batches()) {
+            if let Some(resync) = &mut self.resync {
+                resync.prepare_for(records, &mut self.open);
+            }
+
             // A change of a key whose chunk is still to come is part of that chunk.
             let is_loaded = |record: &Record<'_>| match (&self.resync, record.key()) {
                 (Some(resync), Some((_, _, key))) => resync.is_loaded(key),
@@ -159,29 +148,95 @@ impl IncomingStream {
         writer: &mut BatchWriter<'_>,
     ) -> Result<(), StreamError> {
         let has_catalog = chunk.range.is_some_and(|(from, _)| from == ScanCursor(0));
-        let is_last_part = chunk.range.is_some();
-        let parts = self.chunk_parts.entry(chunk.shard).or_default();
+        let shard = chunk.shard;
+        let resync = self.resync.as_mut().ok_or(StreamError::Message)?;
+        let is_part = chunk.range.is_none() || resync.is_amid_chunk(shard);
+        let records = resync.chunk(chunk);
 
-        parts.extend(self.resync.as_mut().ok_or(StreamError::Message)?.chunk(chunk));
-        if !is_last_part {
-            return Ok(());
-        }
-
-        let records = std::mem::take(parts);
         let is_definition = |record: &Record<'_>| matches!(record, Record::Defined { .. });
         if has_catalog {
             Record::CatalogCleared.encode(&mut self.open);
             self.open.extend_from_slice(writer.settings);
             copy_records(&records, &mut self.open, is_definition)?;
         }
-        let mut rest = &records[..];
-        while !rest.is_empty() {
-            let part;
-            (part, rest) = split_records(rest, BATCH_BYTES);
-            copy_records(part, &mut self.open, |record| !is_definition(record))?;
+
+        if is_part {
+            // A standby serves reads during a resync, and may keep an incomplete copy. So no batch
+            // ends while a partial key is visible.
+            copy_records(&records, &mut self.open, |record| !is_definition(record))?;
+            resync.hide_partial_keys(shard, &mut self.open);
             self.end_full_batch(writer);
+        } else {
+            let mut rest = &records[..];
+            while !rest.is_empty() {
+                let keys;
+                (keys, rest) = split_records(rest, BATCH_BYTES);
+                copy_records(keys, &mut self.open, |record| !is_definition(record))?;
+                self.end_full_batch(writer);
+            }
         }
+
         self.resync.take_if(|resync| resync.is_done());
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base::ids::{DbId, SlotId};
+    use base::time::{Now, UnixMs};
+    use store::journal::Loader;
+    use store::{Store, StoreConfig};
+
+    use super::super::wire::Term;
+    use super::*;
+
+    const DB: DbId = DbId(0);
+    const KEY: &[u8] = b"key";
+
+    /// Passes a part of a chunk to `stream`, and applies the batches that it yields at once.
+    fn apply_part(stream: &mut IncomingStream, store: &mut Store, part: ResyncChunk) {
+        let term = Term { pairing: 1, generation: 1 };
+        let cursor =
+            Cursor { term, epoch: 1, position: None, source_epoch: 0, current_at: UnixMs(0) };
+        let mut writer = BatchWriter { cursor, settings: &[], databases: 1, batches: Vec::new() };
+
+        stream.add_chunk(part, &mut writer).unwrap();
+
+        assert_eq!(writer.batches.len(), 1, "nothing is held");
+        let loader = Loader::new(SlotId::FIRST..=SlotId::LAST);
+        loader.chunk(store, &writer.batches[0], Now::default()).unwrap();
+    }
+
+    fn length_and_expiry(store: &Store) -> Vec<(usize, Option<UnixMs>)> {
+        let mut keys = Vec::new();
+        store.export(ScanCursor(0), ScanCursor::END, &mut |entry| {
+            keys.push((entry.value.bytes().len(), entry.expires));
+        });
+        keys
+    }
+
+    #[test]
+    fn a_key_is_stored_part_by_part_and_counts_as_expired_until_the_last() {
+        let slot = base::slot::slot_of(KEY);
+        let part = |offset: usize| {
+            let mut records = Vec::new();
+            let bytes = &[1; BATCH_BYTES];
+            Record::Written { db: DB, slot, key: KEY, offset: offset as u32, bytes }
+                .encode(&mut records);
+            ResyncChunk { resync: 1, shard: 0, range: None, records }
+        };
+        let mut store = Store::new(StoreConfig { databases: 1, seed: 7, stats: <_>::default() });
+        let mut stream = IncomingStream::new(1, None, true);
+        stream.resync = Some(IncomingResync::new(7));
+
+        apply_part(&mut stream, &mut store, part(0));
+        assert_eq!(length_and_expiry(&store), [(BATCH_BYTES, Some(UnixMs(1)))]);
+
+        let mut last = part(BATCH_BYTES);
+        last.range = Some((ScanCursor(1), ScanCursor(2)));
+        Record::Expiry { db: DB, slot, key: KEY, expires: None }.encode(&mut last.records);
+        apply_part(&mut stream, &mut store, last);
+        assert_eq!(length_and_expiry(&store), [(2 * BATCH_BYTES, None)]);
     }
 }

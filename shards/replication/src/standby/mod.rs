@@ -13,6 +13,7 @@ mod lag;
 mod outgoing;
 mod pair;
 mod peers;
+mod reassembly;
 mod receiver;
 mod sender;
 #[cfg(test)]
@@ -75,6 +76,8 @@ pub struct LocalKeys {
     pub is_flushed: bool,
     /// Whether the journal or the shards cannot take more batches now.
     pub is_congested: bool,
+    /// The free memory that the source's changes may take; `None` if it is ample.
+    pub room: Option<u64>,
     /// Maximum bytes in flight between the clusters.
     pub window: u64,
 }

@@ -1,6 +1,7 @@
 //! The stream of one session at the source: committed batches, and the chunks of a full resync.
 //!
-//! The stream never holds back the backlog or a writer. If it falls behind the backlog, it ends.
+//! If the stream falls behind the backlog, it ends. It holds back writers only while the backlog is
+//! smaller than configured, for lack of memory.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -51,7 +52,7 @@ impl SendBuffer {
 pub(super) struct OutgoingStream {
     pub(super) session: u64,
     /// The last batch in the buffer.
-    sent: Offset,
+    pub(super) sent: Offset,
     resync: Option<OutgoingResync>,
     buffer: SendBuffer,
 }

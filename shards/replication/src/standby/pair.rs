@@ -13,6 +13,7 @@ use super::switchover::{Step, Switchover, SwitchoverError};
 use super::wire::{Pull, Response};
 use super::{Access, LocalKeys, PrimaryView, StandbyAction, Tick, term_of};
 use crate::context::PROPOSAL_RETRY;
+use crate::log::Offset;
 use crate::message::ResyncChunk;
 use crate::millis;
 
@@ -253,6 +254,16 @@ impl Pair {
     /// backlog is in memory, so stopping now would cost the standby a full resync.
     pub fn is_standby_behind(&self, view: &PrimaryView<'_>, now: Nanos) -> bool {
         self.primary.as_ref().is_some_and(|it| it.sender.is_standby_behind(view.log.end(), now))
+    }
+
+    /// The memory that must be free before this standby's primary fetches more. `None` on other nodes.
+    pub fn needed_bytes(&self) -> Option<u64> {
+        Some(self.primary.as_ref()?.receiver.as_ref()?.needed_bytes())
+    }
+
+    /// The last batch that this source has sent to a standby which is following it.
+    pub fn sent(&self, now: Nanos) -> Option<Offset> {
+        self.primary.as_ref()?.sender.sent(now)
     }
 
     /// Whether this node is a standby's primary with an unfinished full resync.

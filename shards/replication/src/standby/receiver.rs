@@ -166,9 +166,19 @@ impl Receiver {
         if self.contents == CopyState::Unknown {
             self.activity = Activity::ReadingCatalog;
             cx.actions.push(StandbyAction::ReadCatalog);
-        } else if !cx.keys.is_congested && !cx.view.is_behind {
+        } else if !cx.keys.is_congested && !cx.view.is_behind && self.has_room(cx) {
             self.pull(cx);
         }
+    }
+
+    /// Whether the next response fits. A standby cannot refuse a write, so it falls behind instead.
+    fn has_room(&self, cx: &Tick<'_>) -> bool {
+        cx.keys.room.is_none_or(|room| room > self.needed_bytes())
+    }
+
+    /// The further memory that the message which is arriving will take.
+    pub(super) fn needed_bytes(&self) -> u64 {
+        self.stream.as_ref().map_or(0, IncomingStream::needed_bytes) as u64
     }
 
     fn pull(&mut self, cx: &mut Tick<'_>) {

@@ -70,6 +70,12 @@ impl Sender {
         })
     }
 
+    /// The last batch in the stream of a standby that is following.
+    pub(super) fn sent(&self, now: Nanos) -> Option<Offset> {
+        self.last.filter(|last| now.since(last.arrived) < FOLLOWING_TIMEOUT)?;
+        Some(self.stream.as_ref()?.sent)
+    }
+
     /// Ends the role. The node is no longer an active primary, so no replica needs the shards' walk.
     pub(super) fn stop(&mut self, actions: &mut Vec<StandbyAction>) {
         let Self { waiting, walk, .. } = std::mem::take(self);

@@ -10,6 +10,7 @@
 #![forbid(unsafe_code)]
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use crate::pace;
 use crate::store::{BlobExports, ExportId, ExportedBlob, StoredEntry, Value};
@@ -21,6 +22,9 @@ use super::{Position, Record};
 /// Minimum size of a value that the journal references in place instead of copying. Copying this
 /// much takes 25 us.
 pub(crate) const LEND_FROM_BYTES: usize = 256 << 10;
+
+/// Minimum size of the records in a shared buffer that the journal references instead of copying.
+const SHARE_FROM_BYTES: usize = 32 << 10;
 
 /// Typical size of a record with a short key and a short value, for preallocation.
 const SHORT_RECORD_BYTES: usize = 64;
@@ -52,11 +56,35 @@ impl BatchHead {
 /// A large value that the journal references in place instead of copying, to be spliced into the
 /// encoded records.
 #[derive(Debug)]
-pub struct LentPart {
+struct LentPart {
     /// Offset in the encoded records at which the value belongs.
-    pub at: usize,
-    /// The large value, which its shard keeps alive until the journal has written it.
-    pub value: ExportedBlob,
+    at: usize,
+    value: LentBytes,
+}
+
+#[derive(Debug)]
+enum LentBytes {
+    /// A large value, which its shard keeps alive until the journal has written it.
+    Value(ExportedBlob),
+    /// Records in a buffer that a replica has received.
+    Shared(Arc<Vec<u8>>, Range<usize>),
+}
+
+impl LentBytes {
+    fn bytes(&self) -> &[u8] {
+        match self {
+            Self::Value(value) => value.bytes(),
+            Self::Shared(buffer, range) => &buffer[range.clone()],
+        }
+    }
+
+    /// Ends the loan. Returns the ID that a shard needs to release its value.
+    fn discard(self) -> Option<ExportId> {
+        match self {
+            Self::Value(value) => Some(value.discard()),
+            Self::Shared(..) => None,
+        }
+    }
 }
 
 /// A position in [`Records`], for [`Records::split_off`].
@@ -135,7 +163,7 @@ impl Records {
         head.encode(&mut self.bytes, len);
         match (value, lender) {
             (Value::Blob(blob), Some(lender)) if len >= LEND_FROM_BYTES => {
-                let value = lender.export(blob.clone());
+                let value = LentBytes::Value(lender.export(blob.clone()));
                 self.lent.push(LentPart { at: self.bytes.len(), value });
                 self.lent_bytes += len;
             }
@@ -154,6 +182,41 @@ impl Records {
     /// Appends already encoded records.
     pub fn push_encoded(&mut self, records: &[u8]) {
         pace::extend(&mut self.bytes, records);
+    }
+
+    /// Appends the encoded records in `range` of a shared buffer. Long ones are not copied.
+    pub fn push_shared(&mut self, buffer: &Arc<Vec<u8>>, range: Range<usize>) {
+        // A lent part must follow at least one byte of its own batch.
+        let shared = range.start + Self::bytes_to_copy(range.len())..range.end;
+        self.push_encoded(&buffer[range.start..shared.start]);
+
+        if !shared.is_empty() {
+            self.lent_bytes += shared.len();
+            let value = LentBytes::Shared(buffer.clone(), shared);
+            self.lent.push(LentPart { at: self.bytes.len(), value });
+        }
+    }
+
+    /// How many of `len` bytes [`Self::push_shared`] copies.
+    pub fn bytes_to_copy(len: usize) -> usize {
+        if len < SHARE_FROM_BYTES { len } else { 1 }
+    }
+
+    /// Takes the encoded records, with a copy of the referenced values. Adds the IDs of those to
+    /// `returned`. The buffer keeps a capacity of at most `keep` bytes.
+    pub fn take_bytes(&mut self, keep: usize, returned: &mut Vec<ExportId>) -> Vec<u8> {
+        if self.lent.is_empty() && self.bytes.len() > keep {
+            return std::mem::take(&mut self.bytes);
+        }
+
+        let mut bytes = Vec::with_capacity(self.len());
+        self.pieces(&mut |piece| bytes.extend_from_slice(piece));
+
+        self.clear(returned);
+        if self.capacity() > keep {
+            *self = Self::default();
+        }
+        bytes
     }
 
     /// Gives a new buffer the capacity `bytes`, so that it need not be copied while it fills.
@@ -219,7 +282,7 @@ impl Records {
     /// to `returned`, for their shard to release.
     pub fn clear(&mut self, returned: &mut Vec<ExportId>) {
         self.bytes.clear();
-        returned.extend(self.lent.drain(..).map(|part| part.value.discard()));
+        returned.extend(self.lent.drain(..).filter_map(|part| part.value.discard()));
         self.lent_bytes = 0;
     }
 

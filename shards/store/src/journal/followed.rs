@@ -54,10 +54,9 @@ impl FollowedKeys {
         match record {
             // The snapshot writes a key's expiry last.
             Record::Expiry { .. } => {}
-            Record::Written { db, slot, key, .. } => {
-                if !self.is_invalidated && self.has(*slot, *db, key) {
+            Record::Written { db, slot, key, bytes, .. } => {
+                if self.has(*slot, *db, key) && self.admit(bytes.len()) {
                     record.encode(&mut self.changes);
-                    self.limit_changes();
                 }
             }
             Record::Emptied { slots, .. } | Record::Swapped { slots, .. } => {
@@ -80,17 +79,27 @@ impl FollowedKeys {
         if let Ok(Some(first)) = Record::next(&mut &records[..])
             && let Some((db, slot, key)) = first.key()
             && self.has(slot, db, key)
+            && self.admit(records.len())
         {
             self.changes.extend_from_slice(records);
-            self.limit_changes();
         }
     }
 
-    fn limit_changes(&mut self) {
-        if self.changes.len() > MAX_CHANGES {
+    /// Like [`Self::changed`], for a change that is not buffered even if it is incremental.
+    pub(super) fn missed(&mut self, record: &Record<'_>) {
+        match record.key() {
+            Some((db, slot, key)) => self.replaced(slot, db, key),
+            None => self.changed(record),
+        }
+    }
+
+    /// Whether a change of `bytes` may be buffered. Otherwise the snapshot must start over.
+    fn admit(&mut self, bytes: usize) -> bool {
+        if self.changes.len() + bytes > MAX_CHANGES {
             self.is_invalidated = true;
             self.changes = Vec::new();
         }
+        !self.is_invalidated
     }
 
     /// Makes the snapshot restart the large collections that it is writing in steps, if a

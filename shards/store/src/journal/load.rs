@@ -44,6 +44,11 @@ pub enum LoadError {
     },
     /// There is not enough memory for all keys.
     Memory(OutOfMemory),
+    /// The container has no room to load a long record of a collection.
+    LongRecord {
+        /// The least memory that is missing, in bytes.
+        missing: u64,
+    },
 }
 
 impl fmt::Display for LoadError {
@@ -54,6 +59,12 @@ impl fmt::Display for LoadError {
                 write!(f, "there are keys in database {}, and this node has {databases}", db.0)
             }
             Self::Memory(error) => error.fmt(f),
+            Self::LongRecord { missing } => write!(
+                f,
+                "a huge element of a collection is in memory twice while it loads, which does not \
+                 fit; the files are intact, so raise the memory limit by at least {} MiB",
+                missing.div_ceil(1 << 20)
+            ),
         }
     }
 }

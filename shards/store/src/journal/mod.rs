@@ -38,7 +38,7 @@ pub use base::file::{
     MAX_FRAME_BYTES, NodeId, Position, Salt, ScanEnd, Scanned, SegmentScan, VERSION,
 };
 pub(crate) use batch::LEND_FROM_BYTES;
-pub use batch::{BatchHead, Batches, LentPart, Mark, Records, RecordsMark};
+pub use batch::{BatchHead, Batches, Mark, Records, RecordsMark};
 pub(crate) use chunk::{Progress, encode_change, encode_chunk, encode_string_chunk};
 pub use fragments::Fragments;
 pub use load::{LoadError, Loader};

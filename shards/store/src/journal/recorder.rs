@@ -177,6 +177,16 @@ impl Recorder {
         self.followed.is_some()
     }
 
+    /// Reports `records` that were applied without this recorder. A snapshot that is amid one of their
+    /// keys writes that again.
+    pub fn note_unrecorded(&mut self, mut records: &[u8]) {
+        while let Some(followed) = &mut self.followed
+            && let Ok(Some(record)) = Record::next(&mut records)
+        {
+            followed.missed(&record);
+        }
+    }
+
     /// Visits the bytes of the most recently ended batch, header first.
     pub fn last_batch(&self, visit: &mut dyn FnMut(&[u8])) {
         if let Some(last) = self.batches.marks().len().checked_sub(1) {

@@ -77,6 +77,14 @@ impl RecordSplitter {
         Ok(self.buffer)
     }
 
+    /// The bytes that the buffer still needs for the current record, if that is long and has no parts.
+    pub fn missing_bytes(&self) -> usize {
+        let record = &self.buffer[self.start..];
+        let is_whole = self.record_bytes() > MAX_SHORT_BYTES && string_head_bytes(record).is_none();
+
+        if is_whole { self.record_bytes() - record.len() } else { 0 }
+    }
+
     /// The size of the current record, or that of its header while this is incomplete.
     fn record_bytes(&self) -> usize {
         match self.buffer[self.start..].first_chunk::<RECORD_HEAD_BYTES>() {

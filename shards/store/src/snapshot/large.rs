@@ -13,8 +13,10 @@
 use std::mem::take;
 
 use base::ids::{DbId, SlotId};
+use base::room::{self, Need};
 
 use super::walk::STEP_BYTES;
+use super::write_pause::WritePause;
 use crate::journal::{
     LONGEST_ELEMENT, LongString, Progress, Record, Recorder, Records, encode_change, encode_chunk,
     encode_string_chunk,
@@ -27,8 +29,11 @@ const FIRST_ITEMS: usize = 16;
 /// Maximum items of a large collection that a snapshot writes per step: about 30 us.
 const MAX_ITEMS: usize = 512;
 /// Number of times that a snapshot tries to write a large collection over several steps while
-/// clients change it. After that it writes the collection in one step, to guarantee progress.
+/// clients change it. After that it writes the collection in one step, or pauses the writers, to
+/// guarantee progress.
 const MAX_ATTEMPTS: u32 = 8;
+/// Length up to which the node's reserve has room for the copy of an element.
+const SHORT_ELEMENT_BYTES: usize = if cfg!(test) { 16 << 10 } else { 1 << 20 };
 
 /// A snapshot's progress in writing large collections over several steps. It covers the keys at one
 /// position of the key scan, since several keys can have the same scan cursor.
@@ -43,6 +48,7 @@ pub(super) struct LargeCollectionWriter {
     written: Vec<(DbId, Box<[u8]>)>,
     attempts: u32,
     items: usize,
+    pause: Option<WritePause>,
 }
 
 #[derive(Clone, Debug)]
@@ -64,11 +70,41 @@ impl LargeCollectionWriter {
     /// be at least one.
     pub(super) fn new(at: ScanCursor, slot: SlotId, strings: LongStrings) -> Self {
         let (keys, written) = (Vec::new(), Vec::new());
-        Self { at, slot, strings, keys, written, attempts: 0, items: FIRST_ITEMS }
+        Self { at, slot, strings, keys, written, attempts: 0, items: FIRST_ITEMS, pause: None }
     }
 
     pub(super) fn at(&self) -> ScanCursor {
         self.at
+    }
+
+    /// Claims the room for a copy of the longest element that the collections can have.
+    pub(super) fn claim_element(&self, store: &Store) -> bool {
+        let longest = LONGEST_ELEMENT.bytes();
+        if longest <= SHORT_ELEMENT_BYTES {
+            return true;
+        }
+
+        let bytes = longest.min(self.value_bytes(store, LongStrings::Lent));
+        bytes <= SHORT_ELEMENT_BYTES || room::with_reserve(|| room::claim(Need::Work, bytes))
+    }
+
+    /// The bytes that writing the keys at the cursor copies.
+    fn value_bytes(&self, store: &Store, strings: LongStrings) -> usize {
+        let mut total = 0;
+        store.weigh(self.at, self.next(), strings, &mut |_, bytes, _| total += bytes);
+        total
+    }
+
+    /// Whether the rest is written in one step. Pauses the writers if that is due, but does not fit.
+    fn finishes_at_once(&mut self, store: &Store) -> bool {
+        if self.attempts < MAX_ATTEMPTS || self.pause.is_some() {
+            return false;
+        }
+
+        // The buffer moves while it grows.
+        let has_room = room::claim(Need::Work, 2 * self.value_bytes(store, self.strings));
+        self.pause = (!has_room).then(WritePause::new);
+        has_room
     }
 
     /// Writes the next part. After the last one, returns the number of keys at the cursor.
@@ -88,11 +124,13 @@ impl LargeCollectionWriter {
             Some(changes) => self.add_changes(&changes, records.encoded()),
             None => self.begin(store, recorder),
         }
+
+        let is_last_step = self.finishes_at_once(store);
         while let Some(number) = self.keys.iter().position(|key| key.progress != Progress::Done) {
             if !self.add_chunk(number, store, records.encoded()) {
                 self.begin(store, recorder);
             }
-            if self.attempts < MAX_ATTEMPTS {
+            if !is_last_step {
                 return Ok(None);
             }
         }

@@ -18,7 +18,9 @@ mod positions;
 #[cfg(test)]
 mod tests;
 mod walk;
+mod write_pause;
 
 pub use chunk::{CHUNK_HEAD_BYTES, Chunk, ChunkHead, ChunkKind};
 pub use positions::{IncompleteSnapshot, Positions, places};
 pub use walk::Walk;
+pub use write_pause::pauses_writes;

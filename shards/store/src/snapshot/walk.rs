@@ -47,6 +47,9 @@ pub struct Walk {
     under_way: Option<WholeValues>,
     has_catalog: bool,
     strings: LongStrings,
+    /// Whether a step waits until the node has room for the copy of a long element.
+    asks_for_room: bool,
+    lacks_room: bool,
 }
 
 impl Walk {
@@ -64,6 +67,8 @@ impl Walk {
             under_way: None,
             has_catalog: false,
             strings: LongStrings::Lent,
+            asks_for_room: false,
+            lacks_room: false,
         }
     }
 
@@ -76,6 +81,16 @@ impl Walk {
     /// Writes long strings in parts, like large collections, for a caller that copies each chunk.
     pub fn with_strings_in_parts(self) -> Self {
         Self { strings: LongStrings::InParts, ..self }
+    }
+
+    /// Lets a step do nothing while the node has no room for it; see [`Self::lacks_room`].
+    pub fn asking_for_room(self) -> Self {
+        Self { asks_for_room: true, ..self }
+    }
+
+    /// Whether the last step has left its chunk empty, because a copy of a long element may not fit.
+    pub fn lacks_room(&self) -> bool {
+        self.lacks_room
     }
 
     /// Whether the snapshot has covered all slots.
@@ -188,6 +203,12 @@ impl Walk {
         chunk: &mut Chunk,
     ) -> Result<(), SlotId> {
         let Some(large) = &mut self.large else { return Ok(()) };
+        self.lacks_room = self.asks_for_room && !large.claim_element(store);
+        if self.lacks_room {
+            chunk.continues = true;
+            return Ok(());
+        }
+
         let entries = large.step(store, recorder, &mut chunk.records)?;
         let (from, to) = (large.at(), ScanCursor(large.at().0 + 1));
         chunk.continues = entries.is_none();

@@ -10,6 +10,7 @@ mod following;
 pub(crate) mod history;
 mod loading;
 mod lua_filter;
+mod memory;
 mod placement;
 mod planned_changes;
 mod readonly;

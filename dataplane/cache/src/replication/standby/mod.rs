@@ -4,6 +4,7 @@
 
 mod link;
 mod saver;
+mod shortage;
 mod writer;
 
 use std::collections::BTreeMap;
@@ -17,6 +18,7 @@ use replication::standby::{
 };
 use replication::{Replicator, millis};
 use shards::pairing::{PairRole, PairingProposal};
+use shards::room;
 use shards::settings::Settings;
 use shards::stripes::StripeSet;
 use shards::time::{Nanos, Now};
@@ -30,12 +32,18 @@ use super::session::Resources;
 use link::Event;
 pub use link::{Completion, SourceDialer, StandbyLink};
 use saver::Saver;
+use shortage::Shortage;
 use writer::Writer;
 
 /// How long a full resync may last before reads get LOADING instead of misses.
 const LOADING_GRACE: Nanos = millis(2_000);
 /// How long a source's primary that stops waits for its standby to fetch the last writes.
 const STOP_TIMEOUT: Nanos = millis(2_000);
+
+/// The window takes at most the free memory divided by this, since each side holds it several times.
+const WINDOW_DIVISOR: u64 = 12;
+/// The window of a node without free memory.
+const MIN_WINDOW_BYTES: u64 = 256 << 10;
 
 /// The standby protocol of one replication session.
 pub(super) struct Standby {
@@ -51,6 +59,7 @@ pub(super) struct Standby {
     switchover: Option<Completion<Result<Switched, SwitchoverError>>>,
     partial_since: Option<Nanos>,
     stopping_since: Option<Nanos>,
+    shortage: Option<Shortage>,
 }
 
 impl Drop for Standby {
@@ -73,12 +82,20 @@ impl Standby {
             switchover: None,
             partial_since: None,
             stopping_since: None,
+            shortage: None,
         }
     }
 
-    /// Completes the batches that the shards have streamed, from the position `first` on.
-    pub(super) fn restore_batches(&mut self, first: Position, streamed: Vec<u8>) -> Vec<u8> {
-        self.writer.restore(first, streamed)
+    /// Completes the `count` batches that the shards have streamed, from the position `first` on.
+    /// Passes them to `append` in blocks, each with its number of batches.
+    pub(super) fn restore_batches(
+        &mut self,
+        first: Position,
+        streamed: Vec<u8>,
+        count: u64,
+        append: impl FnMut(Arc<Vec<u8>>, u64),
+    ) {
+        self.writer.restore(first, streamed, count, append);
     }
 
     pub(super) fn add_dump(&self, chunk: Result<DumpChunk, DumpError>) {
@@ -115,7 +132,7 @@ impl Standby {
                 }
                 StandbyAction::ReadCatalog => self.catalog = Some(node.stores.read_catalog()),
                 StandbyAction::Save(keys) => self.saver.request(keys),
-                StandbyAction::Write(batch) => self.writer.write(node, &batch, now.mono)?,
+                StandbyAction::Write(batch) => self.writer.write(node, batch, now.mono)?,
                 StandbyAction::Pull(call, request) => {
                     let source = cluster.pairing.as_ref().map_or("", |it| &it.peer);
                     self.link.pull(source, call, request);
@@ -132,6 +149,11 @@ impl Standby {
                     }
                 }
             }
+        }
+        if self.pair.needed_bytes().zip(keys.room).is_some_and(|(needed, room)| room <= needed) {
+            self.shortage.get_or_insert_with(|| Shortage::new(now.mono)).tick(now.mono);
+        } else {
+            self.shortage = None;
         }
         if self.pair.wants_chunks(keys.window) || self.saver.wants_chunks() {
             node.stores.grant_chunks();
@@ -178,14 +200,18 @@ fn local_keys(node: &Resources, settings: &Settings) -> LocalKeys {
     let (stores, end) = (&node.stores, node.disk.end());
     let has_reached = |mode| stores.mode() == mode && stores.is_settled();
     let is_durable = settings.durability != Durability::Always || node.disk.written() >= end;
+    // The last unit and a half stay for what is in flight, and for the rest of the node.
+    let free = room::current().map(|room| room.free.saturating_sub(room.unit + room.unit / 2));
+
     LocalKeys {
         is_read_only: has_reached(Mode::Standby),
         takes_writes: stores.route() == Route::Local && has_reached(Mode::Primary),
         is_flushed: stores.next_batch == Some(end.next()) && is_durable,
-        is_congested: node.disk.is_congested()
-            || node.disk.fault().is_some()
-            || stores.is_congested(),
-        window: settings.standby_window,
+        is_congested: node.is_congested() || node.disk.fault().is_some(),
+        room: free,
+        window: free.map_or(settings.standby_window, |free| {
+            settings.standby_window.min(MIN_WINDOW_BYTES.max(free / WINDOW_DIVISOR))
+        }),
     }
 }
 

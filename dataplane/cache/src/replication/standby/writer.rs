@@ -4,6 +4,7 @@
 //! So each shard streams an empty fragment for each batch that it applies, and the batch takes the
 //! place of those fragments.
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use crate::replication::session::Resources;
 
 #[derive(Default)]
 pub(super) struct Writer {
-    /// The records of the batches that not all shards have applied.
+    /// The batches that not all shards have applied, each with its header.
     unapplied: VecDeque<(Position, Arc<Vec<u8>>)>,
 }
 
@@ -25,42 +26,54 @@ impl Writer {
     pub(super) fn write(
         &mut self,
         node: &mut Resources,
-        batch: &[u8],
+        mut batch: Vec<u8>,
         now: Nanos,
     ) -> Result<(), RecordError> {
-        let records = Arc::new(join_ranges(batch).into_owned());
-        let shared = SharedRecords::whole(&records);
+        if let Cow::Owned(joined) = join_ranges(&batch) {
+            batch = joined;
+        }
+
+        // The journal, the shards and the backlog share this buffer. The backlog counts its length.
+        batch.splice(..0, BatchHead(batch.len() as u64).encode());
+        batch.shrink_to_fit();
+        let batch = Arc::new(batch);
+        let shared = SharedRecords { block: &batch, range: BatchHead::BYTES..batch.len() };
 
         let position = node.disk.append(&shared);
         let applied = node.stores.apply(position, &shared, now);
         node.disk.flush();
         node.stores.flush_standby_batches();
-        self.unapplied.push_back((position, records));
+        self.unapplied.push_back((position, batch));
         applied
     }
 
-    /// Replaces the empty batches in `streamed`, which begins at `first`, by the written ones.
-    pub(super) fn restore(&mut self, first: Position, streamed: Vec<u8>) -> Vec<u8> {
+    /// Replaces the empty ones among the `count` batches in `streamed`, which begins at `first`, by the
+    /// written ones. Passes the result to `append` in blocks, each with its number of batches.
+    pub(super) fn restore(
+        &mut self,
+        first: Position,
+        streamed: Vec<u8>,
+        count: u64,
+        mut append: impl FnMut(Arc<Vec<u8>>, u64),
+    ) {
         while self.unapplied.front().is_some_and(|(position, _)| *position < first) {
             self.unapplied.pop_front();
         }
         if self.unapplied.is_empty() {
-            return streamed;
+            return append(Arc::new(streamed), count);
         }
-        let (mut restored, mut rest, mut position) = (Vec::new(), &streamed[..], first);
-        while let Some((head, body)) = rest.split_first_chunk()
-            && let Some(BatchHead(len)) = BatchHead::decode(*head)
-            && let Some((own, after)) = body.split_at_checked(len as usize)
+
+        let mut rest = &streamed[..];
+        let mut position = first;
+        while let Some(BatchHead(len)) = rest.first_chunk().and_then(|it| BatchHead::decode(*it))
+            && let Some((own, after)) = rest.split_at_checked(BatchHead::BYTES + len as usize)
         {
             let is_written = self.unapplied.front().is_some_and(|(at, _)| *at == position);
             let written = is_written.then(|| self.unapplied.pop_front()).flatten();
-            let records = written.as_ref().map_or(own, |(_, records)| records.as_slice());
-            restored.extend_from_slice(&BatchHead(records.len() as u64).encode());
-            restored.extend_from_slice(records);
-            (rest, position) = (after, position.next());
+            append(written.map_or_else(|| Arc::new(own.to_vec()), |(_, batch)| batch), 1);
+
+            rest = after;
+            position = position.next();
         }
-        // The backlog counts the lengths of its blocks.
-        restored.shrink_to_fit();
-        restored
     }
 }

@@ -90,6 +90,7 @@ impl Cluster {
             takes_writes: self.access == Some(Access::ReadWrite),
             is_flushed: true,
             is_congested: false,
+            room: None,
             window: WINDOW,
         }
     }

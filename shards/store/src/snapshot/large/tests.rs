@@ -1,6 +1,7 @@
 //! Large collections that change during a snapshot are recovered exactly.
 
 mod documents;
+mod shortage;
 mod strings;
 
 use std::collections::BTreeMap;

@@ -1,0 +1,55 @@
+//! Snapshots of large collections on a node without room.
+
+use base::room::{self, Room};
+
+use super::*;
+use crate::snapshot::pauses_writes;
+
+fn full() -> Option<Room> {
+    Some(Room { free: 0, unit: 1, has_mostly_keys: true, kept_for_copies: 0 })
+}
+
+fn push(shard: &mut Shard, count: usize, element: &[u8]) {
+    let key = shard.store.hasher().key(b"list");
+    let packing = shard.store.replay_packing;
+    let fill = |list: &mut Change<'_, List>| (0..count).for_each(|_| list.push(End::Left, element));
+
+    shard.store.change(DbId(0), key, &packing, NOW, fill).unwrap();
+    shard.end_turn();
+}
+
+#[test]
+fn writers_pause_instead_of_a_busy_collection_being_copied_whole() {
+    let mut shard = Shard::new();
+    push(&mut shard, 2_000, &[1; 200]);
+    let mut removal = Vec::new();
+    let slot = base::slot::slot_of(b"list");
+    crate::journal::Record::Removed { db: DbId(0), slot, key: b"list" }.encode(&mut removal);
+
+    room::with_source(full, || {
+        while !pauses_writes() {
+            assert!(!shard.walk.is_done());
+            shard.snapshot_step();
+            shard.store.recorder.as_mut().unwrap().note_unrecorded(&removal);
+        }
+        shard.finish_snapshot();
+    });
+
+    assert!(!pauses_writes());
+    assert!(shard.longest < 100_000, "{} bytes in one step", shard.longest);
+    assert!(shard.restart(1) == content(&shard.store));
+}
+
+#[test]
+fn a_long_element_is_not_copied_until_there_is_room() {
+    let mut shard = Shard::new();
+    shard.walk = shard.walk.clone().asking_for_room();
+    push(&mut shard, 1, &[1; 50_000]);
+
+    room::with_source(full, || (0..100).for_each(|_| shard.snapshot_step()));
+    assert!(shard.walk.lacks_room());
+    assert_eq!(shard.longest, 0);
+
+    shard.finish_snapshot();
+    assert!(shard.restart(1) == content(&shard.store));
+}

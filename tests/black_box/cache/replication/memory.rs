@@ -1,0 +1,146 @@
+//! Replicas and standbys hold their primary's keys in cgroups, where an overrun kills them.
+
+use std::io::Write;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use support::http_node::Folder;
+use support::memory_group::MemoryGroup;
+use support::{Client, Node, Options, Value, eventually, http, resp};
+
+use super::standby::{ALONE, link};
+use super::{Cluster, StopOnDrop, apply_until, isolated, try_call};
+
+const SOON: Duration = Duration::from_secs(120);
+
+/// A directory beside the binary, since the temporary directory may be a tmpfs, which counts as memory.
+fn folder_on_disk(name: &str) -> Folder {
+    let path =
+        Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}-{}", std::process::id()));
+    std::fs::create_dir_all(&path).expect("a directory");
+    Folder(path)
+}
+
+fn start_cluster(name: &str, groups: &[MemoryGroup; 3]) -> Cluster {
+    let confine = |n: usize, options| groups[n].confine(options);
+    Cluster::start_in(folder_on_disk(name), &|_, start| start(), confine)
+}
+
+/// Waits for a state, and fails at once if a node has been killed.
+#[track_caller]
+fn expect(groups: &[MemoryGroup], what: &str, mut is_reached: impl FnMut() -> bool) {
+    eventually(what, SOON, || {
+        assert!(groups.iter().all(|group| group.kills() == 0), "killed before {what}");
+        is_reached()
+    });
+}
+
+#[track_caller]
+fn expect_three_copies(cluster: &Cluster, groups: &[MemoryGroup]) {
+    expect(groups, "all copies are in sync", || {
+        let (_, _, metrics) = http::get(cluster.node(0).admin, "/metrics");
+        metrics.contains("\ncorelane_replication_in_sync_copies 3\n")
+    });
+}
+
+/// Sends a command on a new connection. `None` if that is closed.
+fn try_command(node: &Node, words: &[&str]) -> Option<Value> {
+    let mut client = Client::try_connect(node.resp).ok()?;
+    client.stream.write_all(&resp::request(words)).ok()?;
+    client.try_reply().ok()?
+}
+
+fn is_refused(reply: Option<Value>) -> bool {
+    matches!(reply, Some(Value::Error(text)) if text.starts_with(b"OOM"))
+}
+
+#[test]
+#[ignore = "all: needs root"]
+fn a_roomy_primary_refuses_the_long_values_that_its_replicas_cannot_hold() {
+    isolated(|| {
+        let groups = [512, 128, 128].map(MemoryGroup::new);
+        let cluster = start_cluster("long-values", &groups);
+        apply_until(cluster.node(0), "replicas: 2", |output| output.good);
+        expect_three_copies(&cluster, &groups);
+
+        let mut count = 0;
+        for megabytes in [36, 12, 3] {
+            let value = "v".repeat(megabytes * 1_000_000);
+
+            expect(&groups, "a write is refused", || {
+                count += 1;
+                is_refused(try_command(cluster.node(0), &["SET", &format!("key{count}"), &value]))
+            });
+        }
+
+        expect_three_copies(&cluster, &groups);
+        assert!(cluster.node(1).metric("corelane_keys") > 0.0);
+    });
+}
+
+#[test]
+#[ignore = "all: needs root"]
+fn equal_nodes_resync_from_a_full_primary_whose_list_keeps_changing() {
+    isolated(|| {
+        let groups = [128; 3].map(MemoryGroup::new);
+        let cluster = start_cluster("full-resync", &groups);
+        let primary = cluster.node(0);
+        let element = "e".repeat(1_100_000);
+        let push = || try_command(primary, &["RPUSH", "list", &element]);
+        expect(&groups, "the node is full", || is_refused(push()));
+
+        let is_over = AtomicBool::new(false);
+        std::thread::scope(|scope| {
+            let _stop = StopOnDrop(&is_over);
+            scope.spawn(|| {
+                while !is_over.load(Ordering::SeqCst) {
+                    if !matches!(push(), Some(Value::Int(_))) {
+                        try_call(primary.resp, "LTRIM list 1 -1");
+                    }
+                    std::thread::sleep(Duration::from_millis(20));
+                }
+            });
+
+            apply_until(primary, "replicas: 2", |output| output.good);
+            expect_three_copies(&cluster, &groups);
+        });
+    });
+}
+
+#[test]
+#[ignore = "all: needs root"]
+fn a_standby_copies_a_huge_key_under_the_limit_of_its_source() {
+    const ELEMENTS: i64 = 1_400;
+
+    isolated(|| {
+        let groups = [128; 2].map(MemoryGroup::new);
+        let dir = folder_on_disk("huge-standby");
+        let [east, west] = [0, 1].map(|n| {
+            let options = Options::default()
+                .arg("--data-dir")
+                .arg(dir.path(&n.to_string()).display().to_string())
+                .arg(format!("--peer=127.0.0.1:{}", 7911 + n));
+            Node::start_with(groups[n].confine(options))
+        });
+
+        let element = "e".repeat(50_000);
+        expect(&groups, "the list is complete", || {
+            try_command(&east, &["RPUSH", "list", &element]) == Some(Value::Int(ELEMENTS))
+        });
+
+        link(&east, "east", &west, &["--share", "keys"]);
+        link(&west, "west", &east, &["--share", "keys"]);
+        apply_until(&east, ALONE, |output| output.good);
+        apply_until(&west, &format!("{ALONE}, standbyOf: east"), |output| output.good);
+
+        expect(&groups, "the standby has the list", || {
+            let length = try_call(west.resp, "LLEN list").map_or(0, |reply| reply.int());
+            assert!(length == 0 || length == ELEMENTS, "a part of the list is visible");
+            length == ELEMENTS
+        });
+        expect(&groups, "the list has no expiry", || {
+            try_call(west.resp, "TTL list") == Some(Value::Int(-1))
+        });
+    });
+}
