@@ -11,9 +11,11 @@
 
 #![forbid(unsafe_code)]
 
+mod container;
 mod heap;
 
 use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -21,7 +23,6 @@ use std::time::Duration;
 use base::ids::{ShardId, SlotId};
 use base::partition::Partition;
 use base::time::Now;
-use host_info::memory::MemoryGauge;
 use store::journal::{
     Batches, CrossShardTransfer, LoadError, Loader, Part, Position, Record, TransferredValue,
     split_records,
@@ -30,6 +31,7 @@ use store::snapshot::{ChunkHead, Positions};
 use store::{ScanCursor, Store};
 
 use super::port::Wake;
+use container::Container;
 use heap::HeapTrimmer;
 use lock_free::channel::ring::{Receiver, Sender, ring};
 
@@ -216,8 +218,7 @@ pub struct LoadRouter<F = fn(ShardId)> {
     batches: Vec<Batches>,
     round: Round,
     trimmer: Option<HeapTrimmer>,
-    /// Measures the memory at whose end the kernel kills the node.
-    container: Option<MemoryGauge>,
+    container: Container,
     /// The batches up to this one may be part of the snapshot, and then add nothing.
     snapshot_end: Position,
 }
@@ -258,9 +259,9 @@ impl LoadRouter {
         (router, ports)
     }
 
-    /// Makes loading fail if a long record would exceed the limit that `container` measures.
-    pub fn limit_memory(&mut self, container: Option<MemoryGauge>) {
-        self.container = container;
+    /// Makes loading fail if a long record would exceed the limit of one of the `cgroups`.
+    pub fn limit_memory(&mut self, cgroups: Vec<PathBuf>) {
+        self.container = Container::new(cgroups);
     }
 }
 
@@ -297,7 +298,7 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
                 batches,
                 round: Round::default(),
                 trimmer: None,
-                container: None,
+                container: Container::default(),
                 snapshot_end: Position(0),
             },
             ports,
@@ -356,25 +357,17 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
 
     /// Fails unless the container has room for `bytes` of a long record.
     pub(super) fn make_room(&mut self, bytes: usize) -> Result<(), Stopped> {
-        if bytes < CHECKED_RECORD_BYTES || self.missing_memory(bytes) == 0 {
+        if bytes < CHECKED_RECORD_BYTES || self.container.missing_bytes(bytes) == 0 {
             return Ok(());
         }
 
         self.drain()?;
         driver::trim::trim_heap();
 
-        match self.missing_memory(bytes) {
+        match self.container.missing_bytes(bytes) {
             0 => Ok(()),
             missing => Err(Stopped::Load(LoadError::LongRecord { missing })),
         }
-    }
-
-    fn missing_memory(&self, bytes: usize) -> u64 {
-        /// For the page tables, and the pages of the files that are being read.
-        const MARGIN_BYTES: u64 = 1 << 20;
-
-        let reading = self.container.as_ref().and_then(MemoryGauge::read);
-        reading.map_or(0, |it| (it.used + bytes as u64 + MARGIN_BYTES).saturating_sub(it.limit))
     }
 
     /// The shard that needs `piece`, if that is a single long record of a collection.

@@ -134,9 +134,10 @@ impl ReplicaRoom {
         self.0.store(bytes.unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// Whether the replica has room for `bytes`.
-    pub fn has(&self, bytes: usize) -> bool {
-        bytes as u64 <= self.0.load(Ordering::Relaxed)
+    /// The free bytes.
+    #[inline]
+    pub fn get(&self) -> usize {
+        self.0.load(Ordering::Relaxed) as usize
     }
 }
 

@@ -142,6 +142,7 @@ pub fn script_context(shard: &mut Shard, now: Now) -> ScriptContext<'_> {
         no_room,
         no_writes,
         max_memory,
+        replica_room: shard.replica_room(),
         started,
         caller: None,
         tapped_calls: None,
@@ -193,7 +194,8 @@ fn limits_of(shard: &Shard, session: &Session, spec: &CommandSpec, no_room: bool
     let (no_writes, max_memory) = (no_writes(shard), max_memory(shard, shard.memory_used() as u64));
     let Session { protocol, db, mode, .. } = *session;
     let read_only = spec.flags.has(Flags::READONLY);
-    Limits { protocol, db, mode, read_only, no_room, no_writes, max_memory }
+    let replica_room = shard.replica_room();
+    Limits { protocol, db, mode, read_only, no_room, no_writes, max_memory, replica_room }
 }
 
 pub(super) fn eval(c: &mut Context<'_>) -> Done {

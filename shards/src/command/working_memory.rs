@@ -199,11 +199,18 @@ impl Shard {
     /// Whether the roomiest replica can take a write that needs `bytes` here. Those cover the two
     /// copies that a replica holds: the message and the value.
     fn fits_replicas(&self, bytes: usize) -> bool {
-        let Some(replication) = &self.replication else { return true };
+        if self.replication.is_none() {
+            return true;
+        }
 
         // The ceiling grants half of a replica's room, and counts the writes since its last report.
         let below_ceiling = self.memory_ceiling.saturating_sub(self.node_memory_estimate());
-        bytes / 2 <= below_ceiling as usize + room::unit() && replication.confirmed.room.has(bytes)
+        bytes / 2 <= below_ceiling as usize + room::unit() && bytes <= self.replica_room()
+    }
+
+    /// The memory that the roomiest replica has left for data in transit.
+    pub(super) fn replica_room(&self) -> usize {
+        self.replication.as_ref().map_or(usize::MAX, |it| it.confirmed.room.get())
     }
 }
 

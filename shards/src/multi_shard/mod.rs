@@ -222,6 +222,8 @@ pub struct ScriptContext<'a> {
     pub no_writes: Option<&'static str>,
     /// Bytes that a script may allocate.
     pub max_memory: usize,
+    /// Bytes that the roomiest replica has left for a script's writes.
+    pub replica_room: usize,
     /// The hash slots that this node serves. None of them migrates to another node while an
     /// operation runs.
     pub served: crate::stripes::StripeSet,
@@ -734,9 +736,12 @@ fn topics_during(session: &Session, queue: &[(&'static CommandSpec, OwnedArgs)])
 fn splitter<'a>(start: OpStart<'a>, session: &Session, topics: Option<&'a Topics>) -> Splitter<'a> {
     let (db, connection) = (session.db, session.connection);
     let scripts = start.scripts.map(|context| {
-        let ScriptContext { no_room, no_writes, max_memory, .. } = context;
+        let ScriptContext { no_room, no_writes, max_memory, replica_room, .. } = context;
         let Session { protocol, mode, .. } = *session;
-        (context, Limits { protocol, db, mode, read_only: false, no_room, no_writes, max_memory })
+        let read_only = false;
+        let limits =
+            Limits { protocol, db, mode, read_only, no_room, no_writes, max_memory, replica_room };
+        (context, limits)
     });
     Splitter {
         partition: start.partition,

@@ -40,6 +40,8 @@ pub struct Limits {
     pub no_writes: Option<&'static str>,
     /// Bytes that the script may allocate.
     pub max_memory: usize,
+    /// Bytes that the roomiest replica has left for the script's writes, which it gets as one message.
+    pub replica_room: usize,
 }
 
 /// State of a running script that SCRIPT KILL and FUNCTION STATS access.
@@ -377,6 +379,11 @@ impl ScriptRun {
 
             if self.written_bytes >= room::STEP_BYTES
                 && !room::has(room::Need::Work, WRITE_COPIES * self.written_bytes)
+                && self.written_bytes > crate::reply::small_work_bytes()
+            {
+                return Err(format!("ERR {NO_MEMORY}"));
+            }
+            if WRITE_COPIES * self.written_bytes > limits.replica_room
                 && self.written_bytes > crate::reply::small_work_bytes()
             {
                 return Err(format!("ERR {NO_MEMORY}"));

@@ -13,6 +13,7 @@ const LIMITS: Limits = Limits {
     mode: ServerMode::Standalone,
     read_only: false,
     no_room: false,
+    replica_room: usize::MAX,
     no_writes: None,
 };
 
@@ -297,4 +298,36 @@ fn lua_states_of_a_peak_are_kept_until_they_time_out() {
         timeout = next;
     }
     assert_eq!(scripts.pool.idle.borrow().len(), 4);
+}
+
+#[test]
+fn a_large_script_ends_before_its_writes_outgrow_the_replicas() {
+    const MIB: usize = 1 << 20;
+    let roomy = || {
+        let unit = 2 * MIB as u64;
+        Some(base::room::Room { free: 90 * unit, unit, has_mostly_keys: true, kept_for_copies: 0 })
+    };
+    let mut scripts = Scripts::new(1);
+    let text = b"for i = 1, 50 do redis.call('rpush', KEYS[1], string.rep('x', 1e5)) end";
+    let (script, _) = scripts.learn(text, false).unwrap();
+    let args = OwnedArgs::of(&[b"eval", text, b"1", b"key"]);
+    let limits = Limits { replica_room: 4 * MIB, ..LIMITS };
+    let mut run = scripts.begin(script, &args.as_args(), limits, Nanos(0)).unwrap();
+
+    let mut writes = 0;
+    base::room::with_source(roomy, || {
+        loop {
+            match run.advance() {
+                ScriptRequest::Done => break,
+                ScriptRequest::Pause => {}
+                ScriptRequest::Command(_) => {
+                    writes += 1;
+                    run.reply().bulk(b"1");
+                }
+            }
+        }
+    });
+
+    assert_eq!(writes, 20);
+    assert!(reply_of(run).contains("not enough memory"));
 }

@@ -28,7 +28,6 @@ use dataplane::storage::ring::Ring;
 use dataplane::storage::segments::LogError;
 use dataplane::storage::snapshots::{SnapshotHandle, SnapshotLocation, Snapshots};
 use driver::Waker;
-use host_info::memory::MemoryGauge;
 use replication::DISK_STALL_TIME;
 use rustix::io::Errno;
 use shards::partition::Partition;
@@ -342,8 +341,7 @@ impl StoredKeys {
         let always = durability == Durability::Always;
         let wakers: Wakers = (0..partition.shards()).map(|_| OnceLock::new()).collect();
         let (mut homes, ports) = LoadRouter::new(partition, wakes(&wakers));
-        let gauge = MemoryGauge::of_groups(jobs::memory_groups());
-        homes.limit_memory(gauge.filter(|gauge| !gauge.is_of_machine()));
+        homes.limit_memory(jobs::memory_groups());
 
         let attached: Arc<AtomicU16> = Arc::default();
         let (snapshots, snapshot_ports) = Snapshots::new(partition.shards());

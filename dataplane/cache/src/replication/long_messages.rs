@@ -4,7 +4,7 @@
 //! snapshot or a client may have returned its memory.
 
 use replication::{Offset, Replicator, millis};
-use shards::room::{self, Room};
+use shards::room;
 use shards::time::Nanos;
 
 use super::links::Links;
@@ -13,6 +13,8 @@ use super::links::Links;
 const SHORT_BYTES: usize = 512 << 10;
 /// How long a replica rejects the same message before it gives up its copy of the keys.
 const REJECTION_TIMEOUT: Nanos = millis(2_000);
+/// The same if other processes hold much of the missing memory. Their peaks should cost no copy.
+const FOREIGN_TIMEOUT: Nanos = millis(30_000);
 
 #[derive(Debug, Default)]
 pub(super) struct LongMessages {
@@ -20,13 +22,13 @@ pub(super) struct LongMessages {
     stuck: Option<(Offset, Nanos)>,
 }
 
-fn fits(bytes: usize, room: Room) -> bool {
-    bytes as u64 + room.unit / 2 <= room.free
+fn fits(bytes: usize) -> bool {
+    room::current().is_none_or(|room| bytes as u64 + room.unit / 2 <= room.free)
 }
 
 impl LongMessages {
     /// Makes room for the longest incoming message, or rejects it. Returns `true` if this replica
-    /// cannot go on with its copy of the keys. The `foreign_bytes` of other processes never cause that.
+    /// cannot go on with its copy of the keys. Other processes hold `foreign_bytes` of its memory.
     pub(super) fn check(
         &mut self,
         replicator: &mut Replicator,
@@ -35,31 +37,34 @@ impl LongMessages {
         now: Nanos,
     ) -> bool {
         let Some((bytes, sender)) = links.longest_incoming() else { return false };
-        let shortage = || room::current().filter(|room| !fits(bytes, *room));
-        if bytes <= SHORT_BYTES || shortage().is_none() {
+        if bytes <= SHORT_BYTES || fits(bytes) {
             return false;
         }
 
         replicator.drop_backlog();
         driver::trim::trim_heap();
-        let Some(room) = shortage() else { return false };
+        if fits(bytes) {
+            return false;
+        }
 
         links.reject_incoming(sender);
         let progress = replicator.progress();
-        let is_stuck = match progress.offset {
+        let is_foreign = foreign_bytes >= bytes as u64 / 2;
+        let timeout = if is_foreign { FOREIGN_TIMEOUT } else { REJECTION_TIMEOUT };
+
+        match progress.offset {
             // The message may be a PUBLISH, which is not sent again.
-            Some(offset) => progress.lag > 0 && self.note_rejection(offset, now),
+            Some(offset) => progress.lag > 0 && self.note_rejection(offset, now) >= timeout,
             None => progress.resync_percent.is_some(),
-        };
-        is_stuck && !fits(bytes, Room { free: room.free + foreign_bytes, ..room })
+        }
     }
 
-    /// Returns whether the log has ended at `offset` through [`REJECTION_TIMEOUT`] of rejections.
-    fn note_rejection(&mut self, offset: Offset, now: Nanos) -> bool {
+    /// Returns the time since the first rejection while the log ended at `offset`.
+    fn note_rejection(&mut self, offset: Offset, now: Nanos) -> Nanos {
         self.stuck.take_if(|(known, _)| *known != offset);
         let (_, since) = *self.stuck.get_or_insert((offset, now));
 
-        now.since(since) >= REJECTION_TIMEOUT
+        now.since(since)
     }
 }
 
@@ -68,12 +73,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_replica_gives_up_only_if_its_log_does_not_advance_between_rejections() {
+    fn rejections_count_from_the_last_advance_of_the_log() {
         let mut messages = LongMessages::default();
         let rejections = [(7, 0), (7, 1_900), (8, 2_100), (8, 4_000), (8, 4_100)];
 
-        let gives_up = rejections.map(|(offset, at)| messages.note_rejection(offset, millis(at)));
+        let durations = rejections.map(|(offset, at)| messages.note_rejection(offset, millis(at)));
 
-        assert_eq!(gives_up, [false, false, false, false, true]);
+        assert_eq!(durations, [0, 1_900, 0, 1_900, 2_000].map(millis));
     }
 }

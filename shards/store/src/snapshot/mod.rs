@@ -2,7 +2,7 @@
 //!
 //! A snapshot consists of chunks. Each covers some slots, or part of a large one, and records the
 //! journal position at which its shard wrote it. For each key, recovery replays the journal records
-//! that are newer than its chunk. Nothing is locked or paused, and the shard count may change. This
+//! that are newer than its chunk. Nothing is locked, and the shard count may change. This
 //! module does no I/O; `dataplane::storage` does.
 //!
 //! ```text
