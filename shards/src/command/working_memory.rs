@@ -7,6 +7,7 @@
 
 use base::room::{self, Need, STEP_BYTES};
 use store::Key;
+use store::snapshot::pauses_writes;
 
 use super::{Args, CommandError, CommandSpec, Context, Flags, Group, Shard};
 use crate::reply::{Guard, LONG_BYTES, Mark, Reply, small_work_bytes};
@@ -189,7 +190,9 @@ impl Shard {
             return true;
         }
 
-        let has_room = self.fits_replicas(bytes) && room::claim(Need::Work, bytes);
+        // A pause holds a connection only after its first write, which could restart the scan again.
+        let has_room =
+            !pauses_writes() && self.fits_replicas(bytes) && room::claim(Need::Work, bytes);
         if !has_room {
             self.refused_bytes.set(bytes);
         }
