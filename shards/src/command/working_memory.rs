@@ -192,28 +192,23 @@ impl Shard {
 
         // A pause holds a connection only after its first write, which could restart the scan again.
         let has_room =
-            !pauses_writes() && self.fits_replicas(bytes) && room::claim(Need::Work, bytes);
+            !pauses_writes() && bytes <= self.replica_room() && room::claim(Need::Work, bytes);
         if !has_room {
             self.refused_bytes.set(bytes);
         }
         has_room
     }
 
-    /// Whether the roomiest replica can take a write that needs `bytes` here. Those cover the two
-    /// copies that a replica holds: the message and the value.
-    fn fits_replicas(&self, bytes: usize) -> bool {
-        if self.replication.is_none() {
-            return true;
-        }
+    /// The memory that the roomiest replica has left for a write. It holds two copies of that: the
+    /// message and the value.
+    pub(super) fn replica_room(&self) -> usize {
+        let replication = self.replication.as_ref().filter(|_| self.memory_ceiling > 0);
+        let Some(replication) = replication else { return usize::MAX };
 
         // The ceiling grants half of a replica's room, and counts the writes since its last report.
         let below_ceiling = self.memory_ceiling.saturating_sub(self.node_memory_estimate());
-        bytes / 2 <= below_ceiling as usize + room::unit() && bytes <= self.replica_room()
-    }
-
-    /// The memory that the roomiest replica has left for data in transit.
-    pub(super) fn replica_room(&self) -> usize {
-        self.replication.as_ref().map_or(usize::MAX, |it| it.confirmed.room.get())
+        let granted = (below_ceiling as usize + room::unit()).saturating_mul(2);
+        granted.min(replication.confirmed.room.get())
     }
 }
 
