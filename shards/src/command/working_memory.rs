@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 use base::room::{self, Need, Reservation, STEP_BYTES};
+use store::snapshot::pauses_writes;
 use store::{Blob, Key};
 
 use super::connection::transaction;
@@ -308,16 +309,25 @@ impl Shard {
             return true;
         }
 
-        // The ceiling grants half of a replica's room, which has some units more for such peaks.
-        let below_ceiling = self.memory_ceiling.saturating_sub(self.node_memory_estimate());
-        let fits_replicas =
-            self.replication.is_none() || bytes / 2 <= below_ceiling as usize + room::unit();
-
-        let has_room = fits_replicas && room::claim(Need::Work, bytes);
+        // A pause holds a connection only after its first write, which could restart the scan again.
+        let has_room =
+            !pauses_writes() && bytes <= self.replica_room() && room::claim(Need::Work, bytes);
         if !has_room {
             self.refused_bytes.set(bytes);
         }
         has_room
+    }
+
+    /// The memory that the roomiest replica has left for a write. It holds two copies of that: the
+    /// message and the value.
+    pub(super) fn replica_room(&self) -> usize {
+        let replication = self.replication.as_ref().filter(|_| self.memory_ceiling > 0);
+        let Some(replication) = replication else { return usize::MAX };
+
+        // The ceiling grants half of a replica's room, and counts the writes since its last report.
+        let below_ceiling = self.memory_ceiling.saturating_sub(self.node_memory_estimate());
+        let granted = (below_ceiling as usize + room::unit()).saturating_mul(2);
+        granted.min(replication.confirmed.room.get())
     }
 }
 

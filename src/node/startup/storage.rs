@@ -340,7 +340,9 @@ impl StoredKeys {
     ) -> (Self, Vec<ShardStorage>) {
         let always = durability == Durability::Always;
         let wakers: Wakers = (0..partition.shards()).map(|_| OnceLock::new()).collect();
-        let (homes, ports) = LoadRouter::new(partition, wakes(&wakers));
+        let (mut homes, ports) = LoadRouter::new(partition, wakes(&wakers));
+        homes.limit_memory(jobs::memory_groups());
+
         let attached: Arc<AtomicU16> = Arc::default();
         let (snapshots, snapshot_ports) = Snapshots::new(partition.shards());
         let (journals, shards) = ports

@@ -1,0 +1,84 @@
+//! Asks for room while a long message arrives, since applying it takes as much memory again.
+//!
+//! A message that does not fit is rejected with its link. The primary then sends it again, by when a
+//! snapshot or a client may have returned its memory.
+
+use replication::{Offset, Replicator, millis};
+use shards::room;
+use shards::time::Nanos;
+
+use super::links::Links;
+
+/// Size up to which the node's reserve has room for a message and its copy.
+const SHORT_BYTES: usize = 512 << 10;
+/// How long a replica rejects the same message before it gives up its copy of the keys.
+const REJECTION_TIMEOUT: Nanos = millis(2_000);
+/// The same if other processes hold much of the missing memory. Their peaks should cost no copy.
+const FOREIGN_TIMEOUT: Nanos = millis(30_000);
+
+#[derive(Debug, Default)]
+pub(super) struct LongMessages {
+    /// The end of the log when a message was last rejected, and the time of the first rejection there.
+    stuck: Option<(Offset, Nanos)>,
+}
+
+fn fits(bytes: usize) -> bool {
+    room::current().is_none_or(|room| bytes as u64 + room.unit / 2 <= room.free)
+}
+
+impl LongMessages {
+    /// Makes room for the longest incoming message, or rejects it. Returns `true` if this replica
+    /// cannot go on with its copy of the keys. Other processes hold `foreign_bytes` of its memory.
+    pub(super) fn check(
+        &mut self,
+        replicator: &mut Replicator,
+        links: &mut Links,
+        foreign_bytes: u64,
+        now: Nanos,
+    ) -> bool {
+        let Some((bytes, sender)) = links.longest_incoming() else { return false };
+        if bytes <= SHORT_BYTES || fits(bytes) {
+            return false;
+        }
+
+        replicator.drop_backlog();
+        driver::trim::trim_heap();
+        if fits(bytes) {
+            return false;
+        }
+
+        links.reject_incoming(sender);
+        let progress = replicator.progress();
+        let is_foreign = foreign_bytes >= bytes as u64 / 2;
+        let timeout = if is_foreign { FOREIGN_TIMEOUT } else { REJECTION_TIMEOUT };
+
+        match progress.offset {
+            // The message may be a PUBLISH, which is not sent again.
+            Some(offset) => progress.lag > 0 && self.note_rejection(offset, now) >= timeout,
+            None => progress.resync_percent.is_some(),
+        }
+    }
+
+    /// Returns the time since the first rejection while the log ended at `offset`.
+    fn note_rejection(&mut self, offset: Offset, now: Nanos) -> Nanos {
+        self.stuck.take_if(|(known, _)| *known != offset);
+        let (_, since) = *self.stuck.get_or_insert((offset, now));
+
+        now.since(since)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rejections_count_from_the_last_advance_of_the_log() {
+        let mut messages = LongMessages::default();
+        let rejections = [(7, 0), (7, 1_900), (8, 2_100), (8, 4_000), (8, 4_100)];
+
+        let durations = rejections.map(|(offset, at)| messages.note_rejection(offset, millis(at)));
+
+        assert_eq!(durations, [0, 1_900, 0, 1_900, 2_000].map(millis));
+    }
+}
