@@ -42,12 +42,21 @@ fn writers_pause_instead_of_a_busy_collection_being_copied_whole() {
 
 #[test]
 fn a_long_element_is_not_copied_until_there_is_room() {
-    let mut shard = Shard::new();
-    shard.walk = shard.walk.clone().asking_for_room();
-    push(&mut shard, 1, &[1; 50_000]);
+    let attempt = || {
+        let mut shard = Shard::new();
+        shard.walk = shard.walk.clone().asking_for_room();
+        push(&mut shard, 1, &[1; 50_000]);
 
-    room::with_source(full, || (0..100).for_each(|_| shard.snapshot_step()));
-    assert!(shard.walk.lacks_room());
+        room::with_source(full, || {
+            while !shard.walk.lacks_room() && !shard.walk.is_done() {
+                shard.snapshot_step();
+            }
+        });
+        shard.walk.lacks_room().then_some(shard)
+    };
+
+    // Other tests of this process complete snapshots, which resets its longest element.
+    let mut shard = (0..10_000).find_map(|_| attempt()).expect("the walk waits");
     assert_eq!(shard.longest, 0);
 
     shard.finish_snapshot();
