@@ -68,6 +68,8 @@ pub struct JobHealth {
     pub stuck: BTreeMap<String, String>,
     /// The jobs that have dropped a scheduled run for lack of capacity.
     pub dropped: BTreeMap<String, String>,
+    /// The dropped runs of all jobs, while they continue or concern many jobs.
+    pub dropped_total: Option<String>,
     /// The jobs that no worker can run.
     pub blocked: BTreeMap<String, String>,
     /// The jobs whose tasks are near a limit, as `Job NAME`, or `The scheduler` for all together.

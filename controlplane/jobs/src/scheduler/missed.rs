@@ -123,6 +123,7 @@ impl Scheduler {
             self.record(Change::Forget(run));
         }
         self.counts.dropped += 1;
+        self.drop_streak.count(&job, 1, self.clock);
         self.record(Change::Drop(job.clone(), DroppedRun { at, reason, starved }));
         // Other runs may have waited for this one.
         self.ended_jobs.insert(job);

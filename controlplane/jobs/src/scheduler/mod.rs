@@ -17,6 +17,7 @@ mod cancellation;
 mod clock_steps;
 mod concurrency;
 mod counts;
+mod drop_streak;
 mod due;
 mod effects;
 mod every_node;
@@ -65,7 +66,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 
 use documents::job_index::Jobs;
 use documents::resources::JobDifference;
-use documents::schedule::{Decision, JobName};
+use documents::schedule::{ConcurrencyPolicy, Decision, JobName};
 use jiff::{SignedDuration, Timestamp};
 
 use self::absent::AbsenceClock;
@@ -77,6 +78,7 @@ use self::clock_steps::TaskReview;
 pub use self::concurrency::PoolStatus;
 use self::concurrency::Slots;
 pub use self::counts::{Counts, Lateness};
+use self::drop_streak::DropStreak;
 pub(super) use self::due::{next_check, passed_instant};
 pub use self::effects::{Effect, EndedRun, Launch};
 use self::fan_out::InputsCache;
@@ -185,6 +187,7 @@ pub struct Scheduler {
     changes: Vec<Change>,
     effects: Vec<Effect>,
     counts: Counts,
+    drop_streak: DropStreak,
     /// Ended runs, double-buffered: first those that ended since the last [`Self::take`], then
     /// those whose end that call returned for committing.
     ended_runs: (Vec<EndedRun>, Vec<EndedRun>),
@@ -285,6 +288,7 @@ impl Scheduler {
             changes: Vec::new(),
             effects: Vec::new(),
             counts: Counts::default(),
+            drop_streak: DropStreak::default(),
             ended_runs: Default::default(),
         }
     }
@@ -400,6 +404,12 @@ impl Scheduler {
                 let count = missed::undecided_runs(&self.model, &job, until);
                 self.counts.due += count;
                 self.counts.dropped += count;
+
+                // With `Forbid`, the user has chosen to drop runs while one is active.
+                let concurrency = self.model.known(&job).map(|it| it.spec.policy.concurrency);
+                if concurrency != Some(ConcurrencyPolicy::Forbid) {
+                    self.drop_streak.count(&job, count, now);
+                }
                 self.record(Change::Drop(job, DroppedRun { at: until, reason, starved: None }));
             }
             Decision::WaitUntil(_) | Decision::WaitForEnd | Decision::Finished => {}

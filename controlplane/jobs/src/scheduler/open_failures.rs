@@ -12,6 +12,8 @@ use crate::tasks::Usage;
 
 /// Maximum number of jobs that are reported with problems of one kind.
 const MAX_REPORTED: usize = 100;
+/// Number of problems of one kind that `corelane status` lists.
+const MAX_LISTED: usize = 20;
 
 /// Whether the success of run `id` is no recovery yet: one of `jobs` has a failed run of a backfill,
 /// or the run's backfill has further instants, which may be repetitions of failed ones.
@@ -194,8 +196,18 @@ impl Scheduler {
             health.dropped.insert(job.to_string(), cause);
         }
 
+        health.dropped_total = self.describe_all_dropped();
+
         self.add_task_problems(&mut health);
         health
+    }
+
+    /// The dropped runs of all jobs together, where the reports of single jobs do not show them.
+    fn describe_all_dropped(&self) -> Option<String> {
+        let jobs = self.model.state.starved_jobs().len();
+        let unlisted = || (jobs > MAX_LISTED).then(|| format!("runs of {jobs} jobs"));
+
+        self.drop_streak.describe(self.clock).or_else(unlisted)
     }
 
     fn add_task_problems(&self, health: &mut JobHealth) {

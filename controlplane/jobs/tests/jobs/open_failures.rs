@@ -139,6 +139,45 @@ fn runs_that_found_no_slot_are_counted_and_reported_until_a_success() {
 }
 
 #[test]
+fn short_periods_are_reported_once_runs_have_been_dropped_for_a_minute() {
+    let mut harness = Harness::new(&[
+        document("JobPool", "db", "slots: 1"),
+        job("poll", "pool: db, schedule: '@every 10s'"),
+        job("slow", "schedule: '@every 10s', concurrencyPolicy: Forbid"),
+    ]);
+    harness.after(10);
+
+    // Each run of `poll` holds the only slot for three periods.
+    let mut totals = Vec::new();
+    for _ in 0..3 {
+        (0..3).for_each(|_| _ = harness.after(10));
+        harness.end("poll", Succeeded);
+        harness.end("slow", Succeeded);
+        totals.push(harness.scheduler.health().dropped_total);
+    }
+    let expected = "6 runs since 2027-01-01T00:00:40Z, the latest of job poll";
+    assert_eq!(totals, [None, None, Some(expected.into())]);
+
+    harness.after(60);
+    assert_eq!(harness.scheduler.health().dropped_total, None);
+}
+
+#[test]
+fn many_jobs_with_dropped_runs_have_a_total() {
+    let fields = "pool: db, schedule: '* * * * *', startingDeadlineSeconds: 5";
+    let mut documents = vec![document("JobPool", "db", "slots: 1"), job("long", "pool: db")];
+    documents.extend((0..150).map(|number| job(&format!("report-{number}"), fields)));
+
+    let mut harness = Harness::new(&documents);
+    harness.run("long");
+    harness.after(60);
+    harness.after(10);
+    harness.end("long", Succeeded);
+
+    assert_eq!(harness.scheduler.health().dropped_total.unwrap(), "runs of 150 jobs");
+}
+
+#[test]
 fn skips_by_policy_are_only_counted() {
     let fields = "schedule: '* * * * *', concurrencyPolicy: Forbid";
     let mut harness = Harness::new(&[job("slow", fields)]);

@@ -86,6 +86,10 @@ pub(super) fn problems(subject: &str, health: &NodeHealth, now: u64) -> Vec<Prob
     } else if health.jobs.loading {
         problems.push(kinds::STARTING.problem(subject, "is still loading its keys or its jobs"));
     }
+    // Before the single jobs, of which only the first are listed.
+    problems.extend(health.jobs.dropped_total.iter().map(|total| {
+        kinds::JOB_RUNS_DROPPED.problem("The scheduler", format!("has dropped {total}"))
+    }));
     let jobs = [
         (kinds::JOB_FAILED, "has failed", &health.jobs.failed),
         (kinds::JOB_TASKS_FAILING, "has tasks that keep failing", &health.jobs.failing_tasks),
