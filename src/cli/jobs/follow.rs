@@ -51,8 +51,25 @@ pub(crate) fn logs(
         Some(job) => latest_run(job, 0, follow, &client)?,
         None => what.parse().map_err(|_| format!("expected a run or a job, not '{what}'"))?,
     };
+    if let Some(job) = job {
+        report_failed_tasks(job, run, &client)?;
+    }
+
     let is_alone = attempt.is_some();
     show(run, &FollowOptions { job, attempt, is_alone, follow, awaits_end: false }, &client)
+}
+
+/// Keeps the output of a queue's latest run from hiding that other tasks have failed.
+fn report_failed_tasks(job: &str, run: u64, client: &Client) -> Result<(), String> {
+    let tasks = job_of(job, client)?.and_then(|status| status.tasks);
+
+    if let Some(failed @ 1..) = tasks.map(|tasks| tasks.failed) {
+        report(&format!(
+            "this is only run {run}, and {job} has failed tasks ({failed}); `corelane job tasks \
+             {job} --state failed` lists their runs"
+        ));
+    }
+    Ok(())
 }
 
 /// Runs `corelane job run --wait`. Fails unless all runs succeed; with `is_pipeline`, all steps.

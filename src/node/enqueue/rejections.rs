@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use base::time::Nanos;
 use proxy::ProxyError;
 use proxy::enqueue::{EnqueuePlan, Rejection};
+use routing::config::enqueue::{HmacFormat, SignatureScheme};
 
 /// It must stay stable, because users' log filters depend on it.
 const LOG_TARGET: &str = "corelane::node::enqueue::signature_log";
@@ -82,6 +83,17 @@ impl Rejections {
     }
 }
 
+/// Names the only format of a signed time that is accepted, where the sender's may be another one.
+fn time_format_hint(scheme: &SignatureScheme) -> String {
+    match scheme {
+        SignatureScheme::Hmac(HmacFormat { timestamp_header: Some(header), .. }) => format!(
+            "; the header {header} must have Unix seconds, so a time in milliseconds or RFC 3339 is \
+             rejected, too"
+        ),
+        _ => String::new(),
+    }
+}
+
 fn warn(plan: &EnqueuePlan, error: ProxyError) {
     let route = &plan.route;
 
@@ -94,8 +106,9 @@ fn warn(plan: &EnqueuePlan, error: ProxyError) {
             tracing::warn!(
                 target: LOG_TARGET,
                 "route {route} rejects webhooks whose signatures match no key of Secret {}; if they \
-                 are genuine, correct that Secret{hint}, or the clocks",
-                signature.secret
+                 are genuine, correct that Secret{hint}, or the clocks{}",
+                signature.secret,
+                time_format_hint(&signature.scheme)
             );
         }
         _ => tracing::warn!(

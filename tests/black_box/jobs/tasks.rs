@@ -52,6 +52,8 @@ fn tasks_survive_a_crash_and_failed_ones_are_repeated() {
     let node = start(&dir, "a", &["--worker"]);
     eventually("both fail", SOON, || states(&node, "mail") == ["Failed"; 2]);
     eventually("they are counted", SOON, || node.metric("corelane_job_task_failed") == 2.0);
+    let logs = run_with(node.admin, &["job", "logs", "mail"], "");
+    assert!(logs.good && logs.err.contains("mail has failed tasks (2)"), "{}", logs.err);
     std::fs::write(dir.path("mended"), "").expect("a file");
     assert_eq!(must(node.admin, &["job", "retry", "mail"]), "repeated tasks of mail: 2\n");
     eventually("both succeed", SOON, || states(&node, "mail") == ["Succeeded"; 2]);
