@@ -193,7 +193,15 @@ async function controlsJobs() {
   await search.fill("");
 
   flakyStatus = 200;
-  await clickFor(button("Retry all"), card("Runs").getByRole("row").filter({ hasText: /order-7\s*Succeeded/ }));
+  const retried = card("Runs").getByRole("row").filter({ hasText: /order-7\s*Succeeded/ });
+  const confirm = page.getByRole("dialog").getByRole("button", { name: "Retry" });
+  await eventually(async () => {
+    if (await retried.first().isVisible()) return true;
+    await clickFor(button("Retry all"), confirm);
+    await confirm.click(ACTION);
+    await retried.first().waitFor(ACTION);
+    return true;
+  });
 }
 
 async function rejectsOtherOrigins() {

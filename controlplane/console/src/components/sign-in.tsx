@@ -2,6 +2,7 @@
 
 import { useState } from "preact/hooks";
 import { type ApiError, request, token } from "../api/client";
+import { useQuery } from "../api/poll";
 import type { User } from "../api/types";
 import { cluster } from "../model/cluster";
 import { Store, useStore } from "../store";
@@ -34,10 +35,17 @@ async function isValid(bearer: string): Promise<boolean> {
   }
 }
 
+/** A node with `--config` names its token file only in the list of jobs. */
+function useTokenFile(): string {
+  const status = useStore(cluster).data?.status;
+  const jobs = useQuery<{ tokenFile?: string }>(status && !status.tokenFile ? "jobs?limit=0" : undefined, { intervalMs: 0 });
+  return status?.tokenFile ?? jobs.data?.tokenFile ?? "DATA_DIR/admin.token";
+}
+
 function SignInForm({ onSignedIn }: { onSignedIn?: () => void }) {
   const [text, setText] = useState("");
   const [error, setError] = useState("");
-  const tokenFile = useStore(cluster).data?.status.tokenFile ?? "DATA_DIR/admin.token";
+  const tokenFile = useTokenFile();
   const close = () => (prompt.value = undefined);
   const submit = async () => {
     try {

@@ -59,8 +59,13 @@ function RunDialog({ job, onRun, onClose }: { job: Job; onRun?: (run: number) =>
   );
 }
 
+/** A drained queue has no tasks, but its latest run was one. */
+export function hasQueue({ tasks, last }: Job): boolean {
+  return tasks !== undefined || last?.cause === "task";
+}
+
 /** `onRun` gets the number of a run that the user has started. */
-export function JobActions({ job, isQueue = job.tasks !== undefined, onRun }: { job: Job; isQueue?: boolean; onRun?: (run: number) => void }) {
+export function JobActions({ job, isQueue = hasQueue(job), onRun }: { job: Job; isQueue?: boolean; onRun?: (run: number) => void }) {
   const { name } = job;
   const isPaused = job.state === "Paused";
   // A run without a task would send the handler of a queue an empty request.

@@ -6,6 +6,7 @@ import type { Task, TaskCounts, TaskPage } from "../api/types";
 import { ActionButton } from "../components/actions";
 import { Card, Choice, Continuation, Empty, Loaded, SearchBox } from "../components/basics";
 import { Chart, type ChartSpec } from "../components/chart";
+import { Dialog } from "../components/dialog";
 import { count, plural, rate, relativeTime } from "../format";
 import { type QueueSample, type QueueValues, withSample } from "../model/queue";
 import { useNumberParam, useParam, withQuery } from "../router";
@@ -108,6 +109,25 @@ function summary({ counts, oldestDue }: TaskPage): string {
   return `${count(counts.waiting)} waiting · ${count(counts.running)} running · ${count(counts.failed)} failed${oldest}`;
 }
 
+function RetryAllButton({ job, failed }: { job: string; failed: number }) {
+  const [isAsking, setAsking] = useState(false);
+  const submit = () => {
+    setAsking(false);
+    void send({ retryTasks: job }, `Retrying the tasks of ${job}.`);
+  };
+
+  return (
+    <>
+      <ActionButton label="Retry all" onAction={() => setAsking(true)} />
+      {isAsking && (
+        <Dialog title={`Retry all tasks of ${job}?`} submitLabel="Retry" canSubmit onSubmit={submit} onClose={() => setAsking(false)}>
+          <p>This repeats {plural(failed, "failed task")}, and ends the backoff of waiting ones. The search and the chosen state do not narrow it.</p>
+        </Dialog>
+      )}
+    </>
+  );
+}
+
 export function Queue({ job, backlog }: { job: string; backlog: TaskPage }) {
   const id = useParam("q");
   const state = useParam("state");
@@ -116,7 +136,7 @@ export function Queue({ job, backlog }: { job: string; backlog: TaskPage }) {
   const controls = (
     <>
       <span>{summary(backlog)}</span>
-      <ActionButton label="Retry all" onAction={() => send({ retryTasks: job }, `Retrying the tasks of ${job}.`)} />
+      <RetryAllButton job={job} failed={failed} />
       {failed > 0 && <DeleteButton label="Delete failed" subject={plural(failed, "failed task")} onDelete={() => send({ purgeTasks: job }, `Deleted the failed tasks of ${job}.`)} />}
     </>
   );

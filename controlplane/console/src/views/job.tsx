@@ -8,7 +8,7 @@ import { Graph, type GraphNode } from "../components/graph";
 import { millis, orUnknown, relativeTime } from "../format";
 import { representative, runDurationMs, runTone, stateLabel, wholeRuns } from "../model/runs";
 import { Link, navigate, urlWith, useNumberParam, viewUrl, withQuery } from "../router";
-import { JobActions, JobState, RunActions, RunState, triggerOf } from "./job-controls";
+import { hasQueue, JobActions, JobState, RunActions, RunState, triggerOf } from "./job-controls";
 import { Output } from "./job-output";
 import { Queue, useBacklog } from "./job-queue";
 
@@ -107,7 +107,7 @@ export function JobDetails({ name }: { name: string }) {
   const jobs = useQuery<Pick<JobPage, "jobs" | "stale">>(withQuery("jobs", { job: name }));
   const job = jobs.data?.jobs[0];
   const backlog = useBacklog(name);
-  const isQueue = job?.tasks !== undefined || backlog?.attempts !== undefined;
+  const isQueue = (job !== undefined && hasQueue(job)) || backlog?.attempts !== undefined;
 
   const history = useHistory(name, isQueue);
   const wanted = useNumberParam("run");
