@@ -22,9 +22,10 @@ from urllib.request import ProxyHandler, Request, build_opener
 MIB = 1 << 20
 JOBS_PER_APPLY = 50_000
 RUNS_PER_JOB = 3
-# A schedule begins after this time, which its `apply` must not exceed.
+# The time until a schedule begins, which its `apply` must not exceed. Each `apply` rewrites all jobs.
 APPLY_SECONDS = 30
-TIMEOUT_SECONDS = 3_600
+APPLY_SECONDS_PER_JOB = 0.00015
+TIMEOUT_SECONDS = 4 * 3_600
 NGINX_CONFIG = """
 daemon off; master_process off; pid nginx.pid; error_log stderr warn;
 events { worker_connections 4096; }
@@ -35,16 +36,6 @@ http { access_log off; keepalive_requests 1000000000; server { listen ADDRESS ba
 def free_address() -> str:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         return f"127.0.0.1:{probe.getsockname()[1]}"
-
-
-def wait_until(condition: Callable[[], object], interval: float = 0.1) -> None:
-    deadline = time.monotonic() + TIMEOUT_SECONDS
-    while time.monotonic() < deadline:
-        with suppress(OSError):
-            if condition():
-                return
-        time.sleep(interval)
-    raise TimeoutError
 
 
 def client_cpu_seconds() -> float:
@@ -67,7 +58,18 @@ class Node(ExitStack):
         ports = ["--admin", self.admin, "--resp", free_address(), "--http", free_address(), "--cluster", "off"]
         command = [self.program, "serve", "--shards", "1", "--data-dir", str(self.data), *ports]
         self.process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-        wait_until(lambda: self.request("/readyz") and self.request("/api/v1/jobs?limit=1"))
+        self.wait_until(lambda: self.request("/readyz") and self.request("/api/v1/jobs?limit=1"))
+
+    def wait_until(self, condition: Callable[[], object], interval: float = 0.1) -> None:
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        while time.monotonic() < deadline:
+            if self.process.poll() is not None:
+                raise RuntimeError(f"the node has exited with status {self.process.returncode}")
+            with suppress(OSError):
+                if condition():
+                    return
+            time.sleep(interval)
+        raise TimeoutError
 
     def kill(self) -> None:
         self.process.kill()
@@ -81,16 +83,17 @@ class Node(ExitStack):
         with build_opener(ProxyHandler({})).open(request) as response:
             return bytes(response.read())
 
-    def run(self, *words: str, text: str = "") -> None:
+    def run(self, *words: str) -> None:
         command = [self.program, *words, "--server", self.admin]
-        done = subprocess.run(command, input=text, text=True, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
+        done = subprocess.run(command, text=True, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
         if done.returncode:
             raise RuntimeError(done.stderr[-1_000:])
 
     def apply(self, names: list[str], spec: dict[str, object]) -> None:
         job = {"apiVersion": "corelane.dev/v1", "kind": "ScheduledJob", "spec": spec}
         documents = (json.dumps({**job, "metadata": {"name": name}}) for name in names)
-        self.run("apply", "-f", "-", text="\n---\n".join(documents))
+        # `corelane apply` would give up after a minute.
+        self.request("/api/v1/apply", {"files": [{"name": "jobs.yaml", "text": "\n---\n".join(documents)}]})
 
     def metric(self, name: str) -> int:
         text = self.request("/metrics").decode()
@@ -98,6 +101,10 @@ class Node(ExitStack):
 
     def successes(self) -> int:
         return self.metric('corelane_job_ended_total{ending="Succeeded"}')
+
+    def ended_runs(self) -> int:
+        lines = self.request("/metrics").decode().splitlines()
+        return sum(int(line.split()[-1]) for line in lines if line.startswith("corelane_job_ended_total{"))
 
     def cpu_seconds(self) -> float:
         # The clock that clock_getcpuclockid(3) returns; Python lacks that function.
@@ -126,17 +133,19 @@ def measured(subject: str, node: Node) -> Iterator[None]:
 
 def history(node: Node, url: str, options: argparse.Namespace) -> None:
     jitter = max(1, options.jobs * RUNS_PER_JOB // options.rate)
+    lead_seconds = APPLY_SECONDS + APPLY_SECONDS_PER_JOB * options.jobs
 
     with measured(f"apply {options.jobs} jobs, and run each {RUNS_PER_JOB} times", node):
         for first in range(0, options.jobs, JOBS_PER_APPLY):
-            due = datetime.fromtimestamp(time.time() + APPLY_SECONDS, UTC)
+            due = datetime.fromtimestamp(time.time() + lead_seconds, UTC)
             second = min(due.second, 60 - RUNS_PER_JOB)
             schedule = f"{second}-{second + RUNS_PER_JOB - 1} {due.minute} {due.hour} * * *"
             names = [f"job-{number}" for number in range(first, min(first + JOBS_PER_APPLY, options.jobs))]
             node.apply(names, {"schedule": schedule, "jitter": f"{jitter}s", "missedRuns": "all", "http": {"url": url}})
             if time.time() > due.timestamp() - RUNS_PER_JOB:
                 raise RuntimeError("the machine is too busy to apply the jobs before they are due")
-        wait_until(lambda: node.successes() >= options.jobs * RUNS_PER_JOB, interval=1)
+        node.wait_until(lambda: node.ended_runs() >= options.jobs * RUNS_PER_JOB, interval=1)
+    print(f"{node.successes()} of {node.ended_runs()} runs have succeeded")
 
     sizes = [path.stat().st_size for path in node.data.rglob("*") if path.is_file()]
     print(f"data directory: {len(sizes)} files, {sum(sizes) // MIB} MiB")
@@ -158,7 +167,7 @@ def history(node: Node, url: str, options: argparse.Namespace) -> None:
 
         with Node(node.program) as new, measured("restore", new):
             new.run("cluster", "restore", "--all", backup)
-            wait_until(lambda: new.metric("corelane_jobs") > options.jobs)
+            new.wait_until(lambda: new.metric("corelane_jobs") > options.jobs)
 
 
 def report_cost(subject: str, node: Node, advance: Callable[[], None], count: int) -> None:
@@ -178,7 +187,7 @@ def cost(node: Node, url: str, options: argparse.Namespace) -> None:
         expected = node.successes() + 5_000
         for _ in range(5):
             node.request("/api/v1/jobs", {"enqueue": {"job": "queue", "tasks": [{"body": "x" * 100}] * 1_000}})
-        wait_until(lambda: node.successes() >= expected)
+        node.wait_until(lambda: node.successes() >= expected)
 
     node.apply(["queue"], {"maxActiveRuns": 64, "http": {"url": url, "method": "POST"}})
     report_cost("a task", node, run_tasks, 12 * options.rate)
