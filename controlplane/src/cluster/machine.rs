@@ -15,6 +15,7 @@ use raft::{NodeId, SnapshotWriter, StateMachine};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use super::command_parts::{Assembly, CommandPart, PartialCommand};
 use super::features::UNIQUE_EPOCHS;
 use super::identity::{Inheritance, InheritedAuthorities};
 use super::issuers::{Issuer, Issuers};
@@ -67,6 +68,8 @@ pub(super) enum Command {
     SessionKey(Secret),
     /// Takes over the identity of a lost cluster, unless this one already uses its own.
     Inherit(Inheritance),
+    /// A part of a command that is too large for one entry. The last part runs that command.
+    Part(CommandPart),
 }
 
 /// The result of a [`Command`], encoded as JSON.
@@ -125,6 +128,9 @@ pub(super) struct Replicated {
     /// The accounts, certificates and challenges of `--acme`.
     #[serde(default, skip_serializing_if = "AcmeState::is_unused")]
     pub(super) acme: Arc<AcmeState>,
+    /// The first parts of a large change, until its last part or another change is committed.
+    #[serde(default, skip_serializing_if = "PartialCommand::is_empty")]
+    pub(super) partial_command: PartialCommand,
 }
 
 impl Replicated {
@@ -135,6 +141,7 @@ impl Replicated {
 
         match Arc::make_mut(&mut self.configuration).write(change) {
             Ok(revision) => {
+                self.partial_command = PartialCommand::default();
                 placement::follow_spec(&mut self.replica_map, &self.configuration, first_set);
                 placement::follow_standby_of(&mut self.pairing, &self.configuration, at_ms);
                 if changes_keyspace {
@@ -232,6 +239,10 @@ impl ConfigMachine {
         Some(state)
     }
 
+    fn run_encoded(&mut self, command: &[u8]) -> Response {
+        serde_json::from_slice(command).map_or(Response::Unknown, |command| self.run(command))
+    }
+
     fn run(&mut self, command: Command) -> Response {
         let state = &mut self.state;
         match command {
@@ -258,6 +269,11 @@ impl ConfigMachine {
                 }
                 Response::Revision(state.configuration.revision())
             }
+            Command::Part(part) => match state.partial_command.add(part) {
+                Assembly::Incomplete => Response::Done,
+                Assembly::Complete(json) => self.run_encoded(json.as_bytes()),
+                Assembly::Superseded => Response::Stale,
+            },
             Command::Inherit(inheritance) => state.inherit(inheritance),
             Command::NewNode => Response::Node(state.allocate_node()),
             Command::NewProxyNode => {
@@ -303,10 +319,7 @@ impl ConfigMachine {
 
 impl StateMachine for ConfigMachine {
     fn apply(&mut self, command: &[u8]) -> Vec<u8> {
-        let response = match serde_json::from_slice(command) {
-            Ok(command) => self.run(command),
-            Err(_) => Response::Unknown,
-        };
+        let response = self.run_encoded(command);
         if let Some(map) = &mut self.state.replica_map {
             map.has_unique_epochs = self.state.feature_level >= UNIQUE_EPOCHS.level;
             // No placement gives keys to a draining node.

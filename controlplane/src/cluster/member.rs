@@ -261,6 +261,11 @@ impl Member {
         command: &Command,
     ) -> Result<Response, ClusterError> {
         let command = encoded(command).map_err(|error| ClusterError::Failed(error.to_string()))?;
+        self.commit_encoded(&command).await
+    }
+
+    /// Like [`Self::commit_with_retry`], for the JSON of a command.
+    pub(super) async fn commit_encoded(&self, command: &[u8]) -> Result<Response, ClusterError> {
         let end = Instant::now() + TIMEOUT + time_for(command.len());
         while Instant::now() < end {
             let status = self.group.status();
@@ -268,7 +273,7 @@ impl Member {
             // although the caller got an error.
             let is_cut_off = status.leader == Some(self.id()) && !self.leads(&status);
             if !is_cut_off {
-                match tokio::time::timeout_at(end, self.decide_bytes(&command)).await {
+                match tokio::time::timeout_at(end, self.decide_bytes(command)).await {
                     Ok(Ok(response)) => return Ok(response),
                     Ok(Err(ProposeError::Failed(reason))) => {
                         return Err(ClusterError::Failed(reason));

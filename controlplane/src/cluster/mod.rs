@@ -13,6 +13,7 @@ mod address;
 mod budget;
 mod ca_expiry;
 pub(crate) mod clocks;
+mod command_parts;
 mod data_plane;
 mod detector;
 mod discovery;
@@ -383,7 +384,13 @@ impl Cluster {
     /// See [`ClusterError`].
     pub(crate) fn adopt(&self, state: &ConfigState) -> Result<(), ClusterError> {
         let adopt = Command::Adopt(state.clone());
-        self.runtime.block_on(self.member.commit_with_retry(&adopt)).map(drop)
+        let response = self.runtime.block_on(self.member.commit_configuration(adopt, 0))?;
+
+        // A last part that was committed twice is stale, too.
+        if response == Response::Stale && self.newest().revision() != state.revision() {
+            return Err(ClusterError::Failed("another change has interfered; try again".into()));
+        }
+        Ok(())
     }
 
     /// Commits a change. Returns the new revision, or `None` if a concurrent change came first.
@@ -395,11 +402,13 @@ impl Cluster {
         change: Change,
         first_set: Option<ReplicaSet>,
     ) -> Result<Option<u64>, ClusterError> {
+        let base = change.base;
         let command = match first_set {
             Some(first_set) => Command::Replicate(change, first_set),
             None => Command::Write(change),
         };
-        let response = self.runtime.block_on(self.member.commit_with_retry(&command))?;
+
+        let response = self.runtime.block_on(self.member.commit_configuration(command, base))?;
         match response {
             Response::Revision(revision) => Ok(Some(revision)),
             Response::Stale => Ok(None),

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use documents::configuration::plan::{PlanError, plan_documents};
 use documents::configuration::{AuditEntry, ConfigState, Writer};
 use documents::resources::Key;
+use documents::schedule::JobName;
 use jobs::JobError;
 
 use super::backup::unavailable;
@@ -19,6 +21,9 @@ use crate::placement::{
 };
 
 const WHAT: &str = "cluster restore";
+/// How long a scheduler on a busy machine may take to load one job of a graph.
+const LOAD_TIME_PER_JOB: Duration = Duration::from_micros(300);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// The documents of a backup as this cluster takes them.
 struct Fitted {
@@ -85,9 +90,8 @@ impl ControlPlane {
         if backup.state.documents().jobs().is_empty() && backup.paused.is_empty() {
             return self.restore_configuration(writer, backup);
         }
-        let notify_scheduler =
-            |paused, is_applied| self.jobs.restore(backup.at_ms, paused, is_applied);
-        match notify_scheduler(backup.paused.clone(), false) {
+
+        match self.notify_scheduler(backup, &backup.paused, false) {
             Err(JobError { status: 501, .. }) => {
                 let mut written = self.restore_configuration(writer, backup)?;
                 let text = "an older release schedules jobs, and restores neither pauses nor fencing tokens";
@@ -96,10 +100,32 @@ impl ControlPlane {
             }
             notified => notified.map_err(unavailable)?,
         }
+
         let restored = self.restore_configuration(writer, backup);
-        let paused = if restored.is_ok() { backup.paused.clone() } else { BTreeSet::new() };
-        let notified = notify_scheduler(paused, true);
+        let paused = if restored.is_ok() { &backup.paused } else { &BTreeSet::new() };
+        let notified = self.notify_scheduler(backup, paused, true);
         restored.and_then(|written| notified.map(|()| written).map_err(unavailable))
+    }
+
+    /// Tells the scheduler of a restore. It does not respond while it loads jobs, which for a large
+    /// graph takes longer than the timeout of a call.
+    fn notify_scheduler(
+        &self,
+        backup: &Backup,
+        paused: &BTreeSet<JobName>,
+        is_applied: bool,
+    ) -> Result<(), JobError> {
+        let jobs = self.known().documents().jobs().len();
+        let deadline = Instant::now() + LOAD_TIME_PER_JOB.mul_f64(jobs as f64);
+
+        loop {
+            match self.jobs.restore(backup.at_ms, paused.clone(), is_applied) {
+                Err(JobError { status: 503, .. }) if Instant::now() < deadline => {
+                    std::thread::sleep(RETRY_DELAY);
+                }
+                result => return result,
+            }
+        }
     }
 
     /// Replaces all documents: as a new revision, or with the backup's history if there is no

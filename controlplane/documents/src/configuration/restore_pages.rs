@@ -2,8 +2,9 @@
 //! configuration.
 //!
 //! Jobs that name each other, before or after the restore, form a group, which is valid by itself and
-//! is never divided. The first page has the documents that are no jobs, and the groups that their
-//! Enqueue filters name.
+//! is never divided, so that no run starts with a part of its graph. A cluster commits a page that this
+//! makes very large in several Raft entries. The first page has the documents that are no jobs, and
+//! the groups that their Enqueue filters name.
 
 use std::collections::{BTreeMap, HashMap};
 
