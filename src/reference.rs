@@ -260,7 +260,7 @@ const REMEDIES: &[(&str, &str)] = &[
     ("task_loop", "give the job a URL that does not lead to an Enqueue filter"),
     (
         "tasks_full",
-        "repair the job's handler, purge failed tasks, or raise the [limits](../jobs/tasks.md#limits)",
+        "repair the job's handler, purge failed tasks, or raise the [limits](limits.md#jobs)",
     ),
     ("tasks_busy", "check the disk, and `corelane status`"),
     ("tasks_unavailable", "`corelane status` shows a missing quorum or a full disk"),

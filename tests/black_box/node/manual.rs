@@ -145,7 +145,7 @@ fn documented_commands_work() {
         ),
         ("docs/cache/import-export.md", &["OK\n", "hello\n"]),
         ("docs/jobs/jobs.md", &["\nrun ", "due at 20", "Succeeded"]),
-        ("docs/jobs/tasks.md", &["mail to ann: Thank you", "run 2\nrun 3\n", "tasks: "]),
+        ("docs/jobs/tasks.md", &["\"duplicate\"", "run 2\nrun 3\n", "order-7"]),
         ("docs/jobs/webhooks.md", &["{\"run\": 1}\n{\"run\": 1}\n401", "push: {\"ref\""]),
         ("docs/cache/pubsub.md", &["subscribe\nnews\n1\n"]),
         (
