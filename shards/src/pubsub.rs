@@ -80,7 +80,7 @@ pub struct Publication {
     /// Cluster port, only clients of that shard's port get the notification. `None` reaches all ports.
     pub key_owner: Option<ShardId>,
     /// The room for the copies that the subscribers' shards make, if those are many or long.
-    pub reservation: Option<Arc<Reservation>>,
+    pub reservation: Reservation,
 }
 
 type Audience = BTreeMap<Box<[u8]>, BTreeSet<Subscriber>>;
@@ -309,7 +309,7 @@ mod tests {
             is_key_event: false,
             is_direct: true,
             key_owner: None,
-            reservation: None,
+            reservation: Reservation::default(),
         }
     }
 

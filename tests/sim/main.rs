@@ -28,6 +28,7 @@ mod rebalance;
 mod roles;
 mod runs;
 mod seeds;
+mod shortage;
 mod single_client;
 mod teardown;
 mod tls_clients;

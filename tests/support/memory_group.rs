@@ -47,6 +47,19 @@ impl MemoryGroup {
         }
     }
 
+    /// Lowers the limit to `mebibytes`, into which the group's anonymous memory must fit.
+    pub fn lower_limit(&self, mebibytes: u64) {
+        let limit = (mebibytes << 20).to_string();
+
+        for file in ["memory.max", "memory.limit_in_bytes", "memory.memsw.limit_in_bytes"] {
+            let path = self.dir.join(file);
+
+            // Version 1 refuses while it cannot reclaim enough pages of files.
+            let is_set = || !path.exists() || fs::write(&path, &limit).is_ok();
+            assert!(comes_about(Duration::from_secs(60), is_set), "{}", path.display());
+        }
+    }
+
     /// Makes a node start in this group.
     pub fn confine(&self, options: Options) -> Options {
         Options { cgroup: Some(self.dir.clone()), ..options }

@@ -35,7 +35,14 @@ pub(super) fn check(
         return Some(Shortage::Descriptors);
     }
 
-    (system != Owner::Resp && !room::has(Need::Connection, 0)).then_some(Shortage::Memory)
+    let lacks_memory = match system {
+        // Redis clients can delete keys, so they are refused last of all work.
+        Owner::Resp => {
+            room::with_reserve(room::is_exhausted) && connections(node, system) >= MIN_CONNECTIONS
+        }
+        _ => !room::has(Need::Connection, 0),
+    };
+    lacks_memory.then_some(Shortage::Memory)
 }
 
 #[cold]
@@ -112,5 +119,18 @@ mod tests {
         let shortages = room::with_source(full, check_all);
 
         assert_eq!(shortages, [None, Some(Shortage::Memory), Some(Shortage::Memory)]);
+    }
+
+    #[test]
+    fn many_redis_clients_may_use_the_reserve_and_no_more() {
+        fn with_free<const MIB: u64>() -> Option<Room> {
+            Some(Room { free: MIB << 20, unit: 2 << 20, has_mostly_keys: true, kept_for_copies: 0 })
+        }
+        let node: [Arc<ShardHandle>; 1] = Default::default();
+        (0..500).for_each(|_| _ = node[0].clients.of(Owner::Resp).admit(999));
+
+        let shortage = || check(&node, Owner::Resp, Supply::Ample, true);
+        assert_eq!(room::with_source(with_free::<3>, shortage), None);
+        assert_eq!(room::with_source(with_free::<2>, shortage), Some(Shortage::Memory));
     }
 }

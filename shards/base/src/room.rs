@@ -4,8 +4,8 @@
 //! which in a node is a fresh reading of the kernel's figure. Without a source, the room has no end.
 
 use std::cell::Cell;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::sync::{Arc, OnceLock};
 
 use crate::audit;
 
@@ -20,15 +20,14 @@ const MAX_UNIT_BYTES: u64 = 800 << 20;
 const MAX_CLAIM_BYTES: usize = 1 << 48;
 /// Size from which a grant or a claim can endanger the last unit.
 const LARGE_BYTES: usize = MIN_UNIT_BYTES as usize / 4;
-/// A large grant of more than the room divided by this needs a new reading. The shards may have used a
-/// part of the room since the last one.
-const STALE_ROOM_DIVISOR: usize = 4;
 
 /// Measures the node's memory. `None` if nothing limits it.
 pub type Source = fn() -> Option<Room>;
+/// Renews the reading of a [`Source`] if the node could have grown by this many bytes since the last one.
+pub type Refresh = fn(usize);
 
 static SOURCE: OnceLock<Source> = OnceLock::new();
-static REFRESH: OnceLock<fn()> = OnceLock::new();
+static REFRESH: OnceLock<Refresh> = OnceLock::new();
 /// The sum of the [`claim`]s of all threads, and of all [`Reservation`]s.
 static CLAIMED: AtomicUsize = AtomicUsize::new(0);
 
@@ -100,9 +99,8 @@ impl Room {
     }
 }
 
-/// Installs the source of the whole process. After `refresh`, it must not return an earlier reading.
-/// Later calls have no effect.
-pub fn set_source(source: Source, refresh: fn()) {
+/// Installs the source of the whole process. Later calls have no effect.
+pub fn set_source(source: Source, refresh: Refresh) {
     let _ = SOURCE.set(source);
     let _ = REFRESH.set(refresh);
 }
@@ -150,7 +148,7 @@ pub fn unit() -> usize {
 /// The bytes that are left for `need`.
 pub fn left(need: Need) -> usize {
     let Some(room) = current() else { return usize::MAX };
-    let reserve = if MAY_USE_RESERVE.get() { room.unit / 2 } else { 0 };
+    let reserve = usable_reserve(room);
     let left = usize::try_from(room.above(need).saturating_add_unsigned(reserve)).unwrap_or(0);
 
     // A claim counts twice once its memory is allocated, which is no reason to lose a connection.
@@ -160,6 +158,10 @@ pub fn left(need: Need) -> usize {
 
     // Nor can a claim take the reserve, on which a script that has written relies.
     left.saturating_sub(claimed_elsewhere()).max(left.min(reserve as usize))
+}
+
+fn usable_reserve(room: Room) -> u64 {
+    if MAY_USE_RESERVE.get() { room.unit / 2 } else { 0 }
 }
 
 /// The claims of other threads, and all reservations.
@@ -176,10 +178,10 @@ pub(crate) fn claimed_elsewhere() -> usize {
 pub fn has(need: Need, bytes: usize) -> bool {
     let mut left_bytes = left(need);
     if bytes >= LARGE_BYTES
-        && (left_bytes / STALE_ROOM_DIVISOR..left_bytes).contains(&bytes)
+        && let Some(margin) = left_bytes.checked_sub(bytes)
         && let Some(refresh) = REFRESH.get()
     {
-        refresh();
+        refresh(margin);
         left_bytes = left(need);
     }
 
@@ -195,6 +197,11 @@ pub fn is_all_claimed() -> bool {
     CLAIMED.load(SeqCst) >= LARGE_BYTES
         && claimed_elsewhere() >= LARGE_BYTES
         && left(Need::Work) == 0
+}
+
+/// Whether work in progress has no room left. Claims do not count, since they end soon.
+pub fn is_exhausted() -> bool {
+    current().is_some_and(|room| room.above(Need::Work) < -(usable_reserve(room) as i64))
 }
 
 /// Whether memory that only saves time should be given up.
@@ -275,11 +282,12 @@ pub fn release() {
 }
 
 /// A [`claim`] for work that outlasts a command or runs on other threads. Its bytes count as used for
-/// all threads, until it is dropped.
-#[derive(Debug, Default)]
-pub struct Reservation {
-    bytes: usize,
-}
+/// all threads, until they are [claimed](Self::claim_part) or the last clone is dropped.
+#[derive(Clone, Debug, Default)]
+pub struct Reservation(Option<Arc<ReservedBytes>>);
+
+#[derive(Debug)]
+struct ReservedBytes(AtomicUsize);
 
 impl Reservation {
     /// Reserves `bytes` in place of this thread's claim. `None` if there is no room.
@@ -289,38 +297,45 @@ impl Reservation {
 
     /// Takes over this thread's claim.
     pub fn from_claim() -> Self {
-        Self { bytes: OWN_CLAIM.take() }
+        let bytes = OWN_CLAIM.take();
+
+        Self((bytes > 0).then(|| Arc::new(ReservedBytes(bytes.into()))))
     }
 
-    /// Whether nothing is reserved.
+    /// Whether nothing has been reserved.
     #[inline]
     pub fn is_empty(&self) -> bool {
-        self.bytes == 0
+        self.0.is_none()
     }
 
-    /// Adds the bytes of `other`.
+    /// Takes over the bytes of `other`.
     #[inline]
-    pub fn merge(&mut self, mut other: Self) {
-        self.bytes += std::mem::take(&mut other.bytes);
+    pub fn merge(&mut self, other: Self) {
+        let Some(other) = other.0 else { return };
+
+        match &self.0 {
+            Some(own) => _ = own.0.fetch_add(other.0.swap(0, SeqCst), SeqCst),
+            None => self.0 = Some(other),
+        }
     }
 
     /// Makes up to `bytes` this thread's claim, for the step that is about to allocate them.
-    pub fn claim_part(&mut self, bytes: usize) {
-        let bytes = bytes.min(self.bytes);
+    pub fn claim_part(&self, bytes: usize) {
+        let Some(reserved) = &self.0 else { return };
+
+        let rest = |reserved: usize| Some(reserved.saturating_sub(bytes));
+        let (Ok(before) | Err(before)) = reserved.0.fetch_update(SeqCst, SeqCst, rest);
+        let bytes = bytes.min(before);
 
         release();
-        self.bytes -= bytes;
         OWN_CLAIM.set(bytes);
         audit::granted(bytes);
     }
 }
 
-impl Drop for Reservation {
-    #[inline]
+impl Drop for ReservedBytes {
     fn drop(&mut self) {
-        if self.bytes > 0 {
-            CLAIMED.fetch_sub(self.bytes, SeqCst);
-        }
+        CLAIMED.fetch_sub(*self.0.get_mut(), SeqCst);
     }
 }
 
@@ -378,12 +393,18 @@ mod tests {
 
             assert!(take(bytes) && !elsewhere(Need::Work), "a large step is a claim, too");
 
-            let mut reserved = Reservation::new(Need::Work, bytes).unwrap();
+            let reserved = Reservation::new(Need::Work, bytes).unwrap();
             release();
             assert!(!has(Need::Work, bytes) && !is_all_claimed());
 
+            // A clone on another thread allocates one half, which then no longer counts.
+            let shared = reserved.clone();
+            let step = move || with_source(six_units, || shared.claim_part(bytes / 2));
+            std::thread::spawn(step).join().unwrap();
+            assert_eq!(claimed_elsewhere(), bytes / 2);
+
             reserved.claim_part(bytes);
-            assert!(reserved.is_empty() && has(Need::Work, bytes) && !elsewhere(Need::Work));
+            assert!(has(Need::Work, bytes) && !elsewhere(Need::Work));
 
             drop(Reservation::from_claim());
             assert!(elsewhere(Need::Work));

@@ -119,6 +119,7 @@ pub(crate) use types::sort;
 pub use types::streams::read::{first_attempt, resolve_first_attempt};
 pub use working_memory::{
     DISCARDED_REQUEST, incidental_copy_bytes, needs_reservation, reserve_for_operation,
+    with_room_of,
 };
 
 use base::room;

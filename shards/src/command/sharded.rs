@@ -5,6 +5,7 @@
 
 use std::ops::ControlFlow;
 
+use base::room::Reservation;
 use store::journal::{Bytes, LoadError, Loader, Position, put_message, take_message};
 
 use super::policy::{RequestPolicy, ResponsePolicy};
@@ -287,7 +288,7 @@ impl Shard {
                     is_key_event: false,
                     is_direct: false,
                     key_owner: None,
-                    reservation: None,
+                    reservation: Reservation::default(),
                 };
                 self.effects.publish.push((message, vec![self.id]));
             }

@@ -36,6 +36,15 @@ pub(super) fn ask(bytes: usize) -> Result<(), CommandError> {
     }
 }
 
+/// Runs a question for room on behalf of a request. A write that cannot add data, such as DEL, may use
+/// the reserve, so that a full node can be emptied.
+pub fn with_room_of<T>(spec: Option<&CommandSpec>, ask: impl FnOnce() -> T) -> T {
+    let only_removes =
+        spec.is_some_and(|it| it.flags.has(Flags::WRITE) && !it.flags.has(Flags::DENYOOM));
+
+    if only_removes { room::with_reserve(ask) } else { ask() }
+}
+
 /// The memory of the copies of a request's large arguments, except for those that its command asks for.
 /// Keys, names and members to remove go into the journal, notifications, logs and other shards.
 pub fn incidental_copy_bytes(spec: &CommandSpec, args: &Args<'_>) -> usize {
@@ -101,24 +110,26 @@ fn reserve_for_long_operation(
     let queued = session.transaction.as_deref();
     let queued = queued.filter(|_| spec.request_policy == RequestPolicy::Exec);
 
-    let bytes = match queued {
+    let copied = match queued {
         Some(queued) => {
-            let copies =
-                queued.queue.iter().map(|(_, it)| COMMAND_BYTES + copy_bytes(&it.as_args()));
-            copies.sum::<usize>() + transaction::write_bytes(shard, queued)
+            queued.queue.iter().map(|(_, it)| COMMAND_BYTES + copy_bytes(&it.as_args())).sum()
         }
         // The client's shard keeps another copy for the slow log.
-        None if spec.flags.has(Flags::DENYOOM) => {
-            2 * copy_bytes(args) + shard.write_bytes(spec, args)
-        }
         None => 2 * copy_bytes(args),
     };
-    let bytes = bytes + incidental_copy_bytes(spec, args);
+    let written = match queued {
+        Some(queued) => transaction::write_bytes(shard, queued),
+        None if spec.flags.has(Flags::DENYOOM) => shard.write_bytes(spec, args),
+        None => 0,
+    };
+    let bytes = copied + written + incidental_copy_bytes(spec, args);
     if bytes < small_work_bytes() {
         return Ok(Reservation::default());
     }
 
-    Reservation::new(Need::Work, bytes).ok_or_else(|| {
+    // This shard makes the copies at once.
+    let reservation = with_room_of(Some(spec), || Reservation::new(Need::Work, bytes));
+    reservation.inspect(|it| it.claim_part(copied)).ok_or_else(|| {
         shard.refused_bytes.set(bytes);
         shard.count_lack_of_room(spec);
 
@@ -300,6 +311,20 @@ impl Shard {
             }
             Group::Json | Group::Generic => overhead + (copies + EXPANSION) * bytes,
             _ => overhead + (copies + 1) * bytes,
+        }
+    }
+
+    /// Takes the room for a write out of the `reservation` of its transaction or operation. That room
+    /// would otherwise count twice, and be missing for the later commands.
+    #[inline]
+    pub(crate) fn claim_reserved(
+        &self,
+        reservation: &Reservation,
+        spec: &CommandSpec,
+        args: &Args<'_>,
+    ) {
+        if !reservation.is_empty() && spec.flags.has(Flags::DENYOOM) {
+            reservation.claim_part(self.write_bytes(spec, args));
         }
     }
 

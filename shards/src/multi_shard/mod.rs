@@ -54,6 +54,7 @@ use crate::script::{Caller, Limits, Scripts};
 use crate::session::{Session, Topics, Transaction};
 use crate::slot::slot_of;
 use crate::time::{Nanos, Now};
+use base::room::Reservation;
 use isolation::Isolation;
 use split::{OpCommand, Parts, Splitter};
 use store::journal::Records;
@@ -89,6 +90,7 @@ pub struct ShardTask {
     /// The hash slots that the task has asked to lock; set when the task is submitted on its shard.
     held: Option<LockRequest>,
     isolation: Isolation,
+    reservation: Reservation,
 }
 
 /// A shard's reply to a [`ShardTask`].
@@ -209,6 +211,7 @@ pub struct MultiShardOp {
     grouped: bool,
     changes: Records,
     isolation: Isolation,
+    reservation: Reservation,
 }
 
 /// The shard state that an operation needs to run scripts.
@@ -253,6 +256,8 @@ pub struct OpStart<'a> {
     pub journaled: bool,
     /// The context for scripts; `None` if the operation cannot contain one.
     pub scripts: Option<ScriptContext<'a>>,
+    /// The room for the operation's writes, if it has needed any.
+    pub reservation: Option<&'a Reservation>,
 }
 
 impl MultiShardOp {
@@ -393,6 +398,7 @@ impl MultiShardOp {
         Self {
             id: start.id,
             isolation,
+            reservation: start.reservation.cloned().unwrap_or_default(),
             client: ClientInfo::of(session),
             grouped,
             changes: Records::default(),
@@ -676,6 +682,7 @@ impl MultiShardOp {
             yields_to_waiters: self.phase == Phase::Locking,
             held: None,
             isolation: self.isolation,
+            reservation: self.reservation.clone(),
         }
     }
 

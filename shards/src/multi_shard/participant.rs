@@ -11,6 +11,7 @@
 
 use std::collections::{HashMap, VecDeque};
 
+use base::room::Reservation;
 use store::EntryCopy;
 use store::fault;
 use store::journal::Records;
@@ -336,6 +337,7 @@ pub struct RunningTask {
     /// them from expiry and eviction.
     held: Option<LockRequest>,
     isolation: Isolation,
+    reservation: Reservation,
     client: ClientInfo,
     uninterrupted: bool,
     left: std::vec::IntoIter<SubCommand>,
@@ -394,6 +396,7 @@ impl From<ShardTask> for RunningTask {
             grouped: task.grouped,
             held: task.held,
             isolation: task.isolation,
+            reservation: task.reservation,
             client: task.client,
             uninterrupted: task.uninterrupted,
             left: task.commands.into_iter(),
@@ -539,7 +542,12 @@ impl RunningTask {
                 session.stands_for = Some((self.op.shard, connection));
             }
             let spec = match &part.work {
-                Work::Command(spec, _) | Work::Gather { spec, .. } => Some(*spec),
+                Work::Command(spec, args) | Work::Gather { spec, args, .. } => {
+                    if !self.reservation.is_empty() {
+                        shard.claim_reserved(&self.reservation, spec, &args.as_args());
+                    }
+                    Some(*spec)
+                }
                 _ => None,
             };
             stopwatch.turn_to(spec, shard, node);

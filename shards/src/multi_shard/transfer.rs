@@ -8,6 +8,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use base::room::Reservation;
 use store::lock_table::{LockRequest, OpId};
 use store::pace;
 use store::rdb::Dialect;
@@ -38,6 +39,7 @@ pub struct SendTask {
     grouped: bool,
     yields_to_waiters: bool,
     isolation: Isolation,
+    reservation: Reservation,
 }
 
 #[derive(Debug)]
@@ -163,6 +165,7 @@ impl ToThread<'_> {
             grouped: task.grouped,
             yields_to_waiters: task.yields_to_waiters,
             isolation: task.isolation,
+            reservation: task.reservation,
         }
     }
 
@@ -252,6 +255,7 @@ impl FromThread<'_> {
             grouped: task.grouped,
             yields_to_waiters: task.yields_to_waiters,
             isolation: task.isolation,
+            reservation: task.reservation,
             held: None,
         }
     }

@@ -77,8 +77,8 @@ fn numbers_of_pending_replies_wrap() {
     (queue.first, queue.next) = (u32::MAX - 1, u32::MAX - 1);
     let pending = [0; 4].map(|_| queue.reserve());
     assert_eq!(queue.pending(), 4);
-    for (seq, reply) in pending.iter().zip([b"a", b"b", b"c", b"d"]).rev() {
-        queue.complete(*seq, reply.clone().as_mut_slice().into(), &mut ready);
+    for (seq, reply) in pending.iter().zip(b"abcd").rev() {
+        queue.complete(*seq, [*reply].as_mut_slice().into(), &mut ready);
     }
     assert_eq!(ready.bytes, b"abcd");
     assert!(queue.is_empty());

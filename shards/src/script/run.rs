@@ -119,12 +119,6 @@ const WRITE_BYTES: usize = 64;
 /// The copies of all its writes that a script makes at its end, for the journal and the replicas.
 const WRITE_COPIES: usize = 2;
 
-/// Whether the memory with which a small script ends ([`room::with_reserve`]) is partly in use.
-#[cold]
-fn lacks_reserve() -> bool {
-    room::current().is_some_and(|room| room.above(room::Need::Work) < 0)
-}
-
 const KILLED: &str = "Script killed by user with SCRIPT KILL.";
 const FUNCTION_KILLED: &str = "Script killed by user with FUNCTION KILL.";
 
@@ -370,7 +364,7 @@ impl ScriptRun {
                 return Err(CommandError::OutOfMemory.text());
             }
             // Any first write, such as a pop, commits the node to the rest of the script.
-            if limits.no_room && writes && lacks_reserve() {
+            if limits.no_room && writes && room::is_exhausted() {
                 return Err(CommandError::NO_ROOM.into());
             }
         }

@@ -88,7 +88,10 @@ pub fn hashed_pieces(all: &[u8]) -> impl Iterator<Item = &[u8]> {
 pub fn reserve(out: &mut Vec<u8>, additional: usize) {
     #[cold]
     fn grow(out: &mut Vec<u8>, additional: usize) {
-        if !PIECEWISE_GROWTH_SIZES.contains(&out.len()) && can_afford_copy(out.len()) {
+        // Rarely, a large buffer lies in a heap, and `realloc` copies it.
+        let is_remapped =
+            out.len() >= PIECEWISE_GROWTH_SIZES.end && room::has(Need::Spare, out.len());
+        if out.len() < PIECEWISE_GROWTH_SIZES.start || is_remapped {
             return out.reserve(additional);
         }
 

@@ -29,6 +29,8 @@ pub(super) struct RoomSource {
     started: Instant,
     free: AtomicU64,
     unit: AtomicU64,
+    /// The nanoseconds since `started` at which the reading began.
+    measured_at: AtomicU64,
     /// The nanoseconds since `started` by which the shards could have used up `free`.
     valid_until: AtomicU64,
     pub(super) shards: AtomicU64,
@@ -48,6 +50,7 @@ pub(crate) fn install_source(gauge: MemoryGauge) {
         started: Instant::now(),
         free: AtomicU64::new(UNLIMITED),
         unit: AtomicU64::new(0),
+        measured_at: AtomicU64::new(0),
         valid_until: AtomicU64::new(0),
         shards: AtomicU64::new(1),
         has_mostly_keys: AtomicBool::new(false),
@@ -55,7 +58,9 @@ pub(crate) fn install_source(gauge: MemoryGauge) {
         reclaimable: AtomicU64::new(0),
     });
     source.measure();
-    room::set_source(|| SOURCE.get()?.fresh_room(), || _ = SOURCE.get().map(RoomSource::measure));
+
+    let refresh = |margin| _ = SOURCE.get().map(|source| source.refresh(margin as u64));
+    room::set_source(|| SOURCE.get()?.fresh_room(), refresh);
 }
 
 impl RoomSource {
@@ -70,6 +75,20 @@ impl RoomSource {
             self.measure();
         }
         self.room()
+    }
+
+    /// Takes a new reading if the shards could have used up `margin` bytes since the latest one.
+    fn refresh(&self, margin: u64) {
+        let age = || self.now().saturating_sub(self.measured_at.load(Acquire));
+
+        if margin <= AMPLE_BYTES && age() >= self.validity(margin) {
+            self.measure();
+        }
+    }
+
+    /// The nanoseconds in which the shards could use up `bytes`.
+    fn validity(&self, bytes: u64) -> u64 {
+        (bytes / (BYTES_PER_NANOSECOND * self.shards.load(Relaxed))).max(MIN_VALIDITY_NS)
     }
 
     /// The room of the latest reading.
@@ -101,10 +120,10 @@ impl RoomSource {
             return Some(reading);
         }
 
-        let validity = free / (BYTES_PER_NANOSECOND * self.shards.load(Relaxed));
         self.unit.store(Room::unit_of(reading.limit), Relaxed);
         self.free.store(free, Relaxed);
-        self.valid_until.store(began + validity.max(MIN_VALIDITY_NS), Release);
+        self.measured_at.store(began, Release);
+        self.valid_until.store(began + self.validity(free), Release);
         Some(reading)
     }
 

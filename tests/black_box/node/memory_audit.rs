@@ -3,6 +3,9 @@
 //! The audit of `shards` covers each command. This one covers their way between sockets, shards and the
 //! journal. Only a binary with debug assertions has that allocator.
 
+use std::io::Write;
+use std::thread;
+
 use support::http_node::Folder;
 use support::node::fresh_dir;
 use support::resp::request;
@@ -51,14 +54,17 @@ fn arguments(line: &str) -> Vec<String> {
 
 fn run(client: &mut Client, pipeline: &str) {
     let lines: Vec<_> = pipeline.split("; ").collect();
-    let requests: Vec<_> = lines.iter().map(|line| request(&arguments(line))).collect();
+    let requests: Vec<_> = lines.iter().flat_map(|line| request(&arguments(line))).collect();
+    let mut stream = client.stream.try_clone().expect("a descriptor");
 
-    for (line, request) in lines.iter().zip(requests) {
-        client.send(&request);
+    thread::scope(|scope| {
+        scope.spawn(move || stream.write_all(&requests).expect("the node reads on"));
 
-        let reply = client.reply();
-        assert!(!reply.is_error(), "{line}: {reply:?}");
-    }
+        for line in lines {
+            let reply = client.reply();
+            assert!(!reply.is_error(), "{line}: {reply:?}");
+        }
+    });
 }
 
 #[test]

@@ -225,6 +225,11 @@ impl Parser {
         true
     }
 
+    /// The announced length of the argument that is being received; 0 between arguments.
+    pub fn expected_len(&self) -> usize {
+        if let State::Bulk { len, .. } = self.state { len as usize } else { 0 }
+    }
+
     /// Whether the input up to the position is part of a discarded request, and can be dropped.
     #[inline]
     pub fn is_discarding(&self) -> bool {

@@ -28,7 +28,7 @@ use super::slow_subscribers::SlowSubscribers;
 use crate::shard::{CacheHandle, Context};
 
 /// Smaller clients are never closed. They only have an ordinary request or reply under way.
-const MIN_EVICTED_BYTES: usize = 4 << 10;
+pub(super) const MIN_EVICTED_BYTES: usize = 4 << 10;
 /// New replies from which a client is charged before the end of the event loop iteration.
 pub(super) const LONG_REPLY_BYTES: usize = 64 << 10;
 /// Interval at which an idle shard above its share checks whether the node has exceeded the budget.

@@ -84,6 +84,11 @@ impl Conn {
         self.has_held_reply || !self.reply.is_empty() || is_running && !self.is_blocked_on_key()
     }
 
+    /// Whether a drain lets no further command start.
+    pub(super) fn has_stopped_commands(&self) -> bool {
+        self.drain.as_ref().is_some_and(|drain| !matches!(drain.stage, Stage::Receiving { .. }))
+    }
+
     fn has_only_messages(&self) -> bool {
         self.messages.covers(&self.session, self.pending_output())
     }
@@ -177,10 +182,15 @@ impl RespServer {
     }
 
     /// Drains one client, of which no request may be in the batch.
-    pub(super) fn drain_client<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+    pub(super) fn drain_client<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        reason: Reason,
+    ) {
         let Some(conn) = self.conns.get(key) else { return };
 
-        conn.stop_commands(cx, DrainScope::Started, Reason::Failover);
+        conn.stop_commands(cx, DrainScope::Started, reason);
         self.drain.is_pending = true;
         self.end_wait_for_drain(cx, key);
     }

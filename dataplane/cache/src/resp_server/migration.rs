@@ -345,7 +345,7 @@ impl RespServer {
         self.conns.put(conn);
         self.clients += 1;
         if is_cut_off {
-            self.drain_client(cx, key);
+            self.drain_client(cx, key, Reason::Failover);
         }
     }
 }

@@ -110,7 +110,7 @@ impl RespServer {
         for key in keys {
             // A removed node may be alive, and pass the last replies on.
             if cx.authenticate_link(key).is_none() {
-                self.drain_client(cx, key);
+                self.drain_client(cx, key, Reason::Failover);
             } else {
                 self.close(cx, key, Reason::Failover);
             }

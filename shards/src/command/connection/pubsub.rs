@@ -6,8 +6,6 @@
 
 #![forbid(unsafe_code)]
 
-use std::sync::Arc;
-
 use base::room::{self, Need, Reservation, STEP_BYTES};
 use store::glob;
 use store::pace;
@@ -160,8 +158,12 @@ pub(crate) fn publish(c: &mut Context<'_>) -> Done {
     let (channel, payload) = (c.args.at(1), c.args.at(2));
 
     let len = channel.len() + payload.len();
+
+    // The copies for other nodes are made last, and must outlast the claims for this node's.
+    let mut _for_cluster = Reservation::default();
     if len >= STEP_BYTES && c.shard.published().is_some() {
-        ask(CLUSTER_COPIES * len)?;
+        _for_cluster =
+            Reservation::new(Need::Work, CLUSTER_COPIES * len).ok_or(CommandError::NoRoom)?;
     }
 
     let mut receivers = 0;
@@ -174,7 +176,7 @@ pub(crate) fn publish(c: &mut Context<'_>) -> Done {
             is_key_event: false,
             is_direct: c.counted && !c.in_exec, // a script on several shards sends uncounted parts
             key_owner: None,
-            reservation: None,
+            reservation: Reservation::default(),
         };
 
         let audience = Audience::of(c.shard, &message);
@@ -194,10 +196,7 @@ pub(crate) fn publish(c: &mut Context<'_>) -> Done {
 
 /// Asks for the room of the copies that deliver a message. That of many is reserved, since other shards
 /// may make them much later.
-fn reserve_copies(
-    message: &Publication,
-    audience: &Audience,
-) -> Result<Option<Arc<Reservation>>, CommandError> {
+fn reserve_copies(message: &Publication, audience: &Audience) -> Result<Reservation, CommandError> {
     /// The bytes of a delivery besides the channel and the payload.
     const FRAMING_BYTES: usize = 64;
     const MIN_RESERVED_BYTES: usize = STEP_BYTES / 8;
@@ -208,10 +207,9 @@ fn reserve_copies(
         + audience.receivers * (FRAMING_BYTES + message.channel.len());
 
     if bytes < MIN_RESERVED_BYTES {
-        return room::take(bytes).then_some(None).ok_or(CommandError::NoRoom);
+        return room::take(bytes).then(Reservation::default).ok_or(CommandError::NoRoom);
     }
-    let reservation = Reservation::new(Need::Work, bytes).ok_or(CommandError::NoRoom)?;
-    Ok(Some(Arc::new(reservation)))
+    Reservation::new(Need::Work, bytes).ok_or(CommandError::NoRoom)
 }
 
 /// Publishes a keyspace notification about `key`.
@@ -227,7 +225,7 @@ pub(crate) fn publish_key_event(shard: &mut Shard, key: &[u8], channel: &[u8], p
             is_key_event: true,
             is_direct: false,
             key_owner,
-            reservation: None,
+            reservation: Reservation::default(),
         };
         Audience::of(shard, &message).queue(shard, message);
     }

@@ -212,7 +212,7 @@ pub(crate) fn exec(c: &mut Context<'_>) -> Done {
         false => Some(Reservation::default()),
     };
     c.shard.transaction_has_room = reservation.is_some();
-    let mut reservation = reservation.unwrap_or_default();
+    let reservation = reservation.unwrap_or_default();
 
     // Looking a watched key up removes it if it has expired, which breaks the watch.
     for (db, bytes) in c.session.watched.iter() {
@@ -244,9 +244,7 @@ pub(crate) fn exec(c: &mut Context<'_>) -> Done {
             continue;
         }
         let args = args.as_args();
-        if !reservation.is_empty() && spec.flags.has(Flags::DENYOOM) {
-            reservation.claim_part(c.shard.write_bytes(spec, &args));
-        }
+        c.shard.claim_reserved(&reservation, spec, &args);
 
         let mark = c.reply.mark();
         let flow = if has_hooks || c.shard.has_hooks {

@@ -291,6 +291,40 @@ fn below_the_reserve_only_short_values_are_read() {
 }
 
 #[test]
+fn entries_that_are_never_acknowledged_stop_at_the_end_of_the_room() {
+    let mut client = limited(0, EvictionPolicy::NoEviction);
+    (1..=3).for_each(|n| _ = client.run_line(&format!("XADD s {n}-1 field value")));
+    client.run_line("XGROUP CREATE s g 0");
+    client.run_line("XREADGROUP GROUP g c COUNT 1 STREAMS s >");
+    client.shard.memory_ceiling = 100 << 20;
+
+    let mut run = |line: &str| with_source(|| room_of(3 << 20), || client.run_line(line));
+    assert!(run("XREADGROUP GROUP g c STREAMS s >").starts_with("-OOM"));
+    assert!(run("XREADGROUP GROUP g c STREAMS s 0").contains("1-1"));
+    assert_eq!(run("XACK s g 1-1"), ":1");
+    assert!(run("XREADGROUP GROUP g c COUNT 1 NOACK STREAMS s >").contains("2-1"));
+}
+
+#[test]
+fn a_long_deletion_on_several_shards_may_use_the_reserve() {
+    let mut client = limited(0, EvictionPolicy::NoEviction);
+    client.shard.memory_ceiling = 100 << 20;
+    let keys: Vec<_> = (0..5_000).map(|n| format!("key:{n:016}")).collect();
+
+    let has_room = |name: &'static str| {
+        let words: Vec<_> = [name].into_iter().chain(keys.iter().map(String::as_str)).collect();
+        let args = OwnedArgs::of(&words.iter().map(|word| word.as_bytes()).collect::<Vec<_>>());
+        let spec = lookup(name.as_bytes()).unwrap();
+
+        let reserve =
+            || reserve_for_operation(&client.shard, &client.session, spec, &args.as_args());
+        with_source(|| room_of(4 << 20), reserve).is_ok()
+    };
+
+    assert_eq!(["del", "unlink", "mget", "mset"].map(has_room), [true, true, false, false]);
+}
+
+#[test]
 fn a_removal_that_is_too_long_for_the_journal_keeps_the_rest_and_its_expiry() {
     let mut client = limited(0, EvictionPolicy::NoEviction);
     let padding = "x".repeat(5_000);

@@ -216,7 +216,12 @@ impl Group {
             || self.order.len() + self.scripts * SCRIPT_WEIGHT
                 >= MAX_REQUESTS_PER_PART * self.homes.len().max(1)
             || self.operations.len() >= MAX_OPERATIONS
-            || self.copied_bytes.len() + self.other_bytes >= MAX_POOLED_BYTES / 2
+            || self.has_long_requests()
+    }
+
+    /// Whether the group is full by the size of its requests.
+    pub fn has_long_requests(&self) -> bool {
+        self.copied_bytes.len() + self.other_bytes >= MAX_POOLED_BYTES / 2
     }
 
     /// Begins a client's operation. The next commands belong to it.
@@ -357,6 +362,7 @@ impl Group {
             (part.op, part.home, part.atomicity) = (self.id, home.0, atomicity);
             (part.writes, part.returns_records, part.parts) = (self.writes, returns_records, parts);
             part.replica_position = replica_position;
+            part.reservation = self.reservation.clone();
         }
         for (home, request, index, blob) in self.long_arguments.drain(..) {
             let Some(part) = &mut self.parts[usize::from(home.0)] else { continue };

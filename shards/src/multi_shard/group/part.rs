@@ -13,6 +13,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use base::room::Reservation;
 use store::journal::{Position, Recorder, Records};
 use store::lock_table::{LockRequest, OpId, SlotSet};
 use store::{Blob, EntryHint, Key, KeyHash, SendBlob};
@@ -124,6 +125,8 @@ pub struct Part {
     locked_slots: Option<SlotSet>,
     pub(super) replies: ReplyBuffer,
     reply_limit: ReplyLimit,
+    /// The group's room for writes.
+    pub(super) reservation: Reservation,
 }
 
 impl Part {
@@ -396,6 +399,7 @@ impl Part {
             }
 
             if head.is_piece() {
+                shard.claim_reserved(&self.reservation, spec, &args);
                 run_piece(shard, session, node, spec, &args, now, reply);
             } else if self.replica_position.is_some() {
                 let earlier_entries = shard.effects.slow.len();
@@ -462,6 +466,7 @@ impl Part {
         self.is_overtaken = false;
         self.is_repeated = false;
         self.replica_results = None;
+        self.reservation = Reservation::default();
 
         let sizes = [self.requests.capacity(), self.replies.capacity(), self.changes.capacity()];
         sizes.into_iter().all(|size| size <= MAX_POOLED_BYTES)

@@ -376,6 +376,7 @@ impl Node {
             port: None,
             journaled: self.journal.is_some(),
             scripts: Some(script_context(&mut seat.shard, NOW)),
+            reservation: None,
         };
         let args = args.as_args();
         let (operation, step) = match spec.request_policy {

@@ -130,6 +130,21 @@ impl Container {
         reply.expect("a reply")
     }
 
+    /// Returns to the limit of `mix`, and waits until the node knows it.
+    fn restore_limit(&self, mix: &Mix) {
+        let limit = mix.mebibytes << 20;
+
+        self.expect("the node fits into its limit again", || {
+            self.group.anonymous_bytes() + Room::unit_of(limit) <= limit
+        });
+        self.group.lower_limit(mix.mebibytes);
+
+        let metric = format!("\ncorelane_memory_available_bytes {limit}\n");
+        self.expect("the node has read its limit", || {
+            support::http::get(self.node.admin, "/metrics").2.contains(&metric)
+        });
+    }
+
     /// Whether the node has refused a small write or evicted a key.
     fn is_full(&self) -> bool {
         let is_refused =
@@ -269,9 +284,12 @@ fn expect_in_sync(mix: &Mix, first: &Container, others: &[Container]) {
     });
 }
 
-/// Compares the values. A full node cannot read the largest ones, so the nodes then get more memory.
+/// Compares the values. A full node cannot read the largest ones, so the nodes then get more memory
+/// meanwhile.
 #[track_caller]
 fn expect_equal_copies(mix: &Mix, first: &Container, others: &[Container]) {
+    let mut is_raised = false;
+
     first.expect("the copies are equal", || {
         let verified = run_with(first.node.admin, &["cluster", "verify"], "");
         assert!(others.iter().all(|it| it.group.kills() == 0), "a replica was killed");
@@ -280,9 +298,14 @@ fn expect_equal_copies(mix: &Mix, first: &Container, others: &[Container]) {
             for container in others.iter().chain([first]) {
                 container.group.raise_limit(mix.mebibytes + VERIFICATION_MEBIBYTES);
             }
+            is_raised = true;
         }
         verified.good
     });
+
+    if is_raised {
+        others.iter().chain([first]).for_each(|container| container.restore_limit(mix));
+    }
 }
 
 /// Fills the first node, kills it, and starts it again. Returns the least free memory under load.

@@ -211,6 +211,7 @@ impl Blocking<'_> {
             port: None,
             journaled: cx.shard.store.recorder.is_some(),
             scripts: None,
+            reservation: None,
         };
         let (operation, mut step) =
             MultiShardOp::from_command(start, &mut conn.session, spec, &args);
@@ -227,7 +228,6 @@ impl Blocking<'_> {
             watch: Vec::new(),
             timer: None,
             tap: OperationTap::start(cx.shard, &conn.session, (spec, &args), cx.now),
-            _reservation: shards::room::Reservation::default(),
         };
         cross.operations.insert(id.number, Box::new(started));
         cross.steps.push_back((id.number, step));

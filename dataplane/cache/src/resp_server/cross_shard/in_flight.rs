@@ -16,7 +16,6 @@ use shards::multi_shard::{
 };
 use shards::reply::Reply;
 use shards::reply_transit::STEP_BYTES;
-use shards::room::Reservation;
 use shards::session::Session;
 use shards::time::{Nanos, Now};
 use store::KeyHash;
@@ -299,8 +298,6 @@ pub(in crate::resp_server) struct StartedOperation {
     pub(in crate::resp_server) timer: Option<OperationTimer>,
     /// The operation's commands for `corelane tap`, if a tap was active when it began.
     pub(in crate::resp_server) tap: Option<Box<OperationTap>>,
-    /// The room for the arguments and writes of a long operation.
-    pub(in crate::resp_server) _reservation: Reservation,
 }
 
 impl StartedOperation {

@@ -229,7 +229,12 @@ impl Pipeline<'_> {
         while let Some(request) = requests_from(taken).next() {
             let Some(spec) = request.spec else { break };
             let Some(to) = destination(shard, node, session, spec, &request) else { break };
-            if to == Destination::EachKey && !is_admissible(shard, spec, now) {
+            // The homes do not admit the pieces of a command, and short commands reserve no room.
+            let needs_admission = || {
+                shard.memory_ceiling > 0 && group.as_ref().is_some_and(|it| it.has_long_requests())
+            };
+            if to == Destination::EachKey && (needs_admission() || !is_admissible(shard, spec, now))
+            {
                 break;
             }
             if let Some(cross) = cross.take() {

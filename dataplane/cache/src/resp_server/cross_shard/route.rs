@@ -646,6 +646,7 @@ impl<D: Driver> RequestContext<'_, D> {
                 tapped_calls: tap.as_deref().map(OperationTap::script_calls),
                 ..script_context(self.shard, self.now)
             }),
+            reservation: Some(&reservation),
         };
         let number = start.id.number;
         let timer = OperationTimer::start(&self.conn.session, spec, args, self.now);
@@ -681,17 +682,8 @@ impl<D: Driver> RequestContext<'_, D> {
             self.cross.scripts.push((number, self.now.mono));
         }
         let conn = self.conn.key;
-        let started = StartedOperation {
-            operation,
-            client,
-            conn,
-            silent,
-            specs,
-            watch,
-            timer,
-            tap,
-            _reservation: reservation,
-        };
+        let started =
+            StartedOperation { operation, client, conn, silent, specs, watch, timer, tap };
         self.queue_first_step(number, started, step);
         Routed::Operation
     }

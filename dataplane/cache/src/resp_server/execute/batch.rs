@@ -15,6 +15,7 @@ use shards::slow_log::SlowCommand;
 use store::{Blob, EntryHint, KeyHash};
 
 use crate::resp::ProtocolError;
+use crate::resp_server::client_budget::MIN_EVICTED_BYTES;
 use crate::resp_server::conn::{Conn, Gate, Reason};
 
 /// Maximum requests in a batch, small enough to stay in the L1 cache.
@@ -212,13 +213,12 @@ impl Batch {
     /// Gives up the incomplete request of `conn`, for which the node has no room. Its reply is `-OOM`.
     #[cold]
     pub(in crate::resp_server) fn discard_request(&mut self, conn: &mut Conn) -> bool {
-        let bytes = conn.input.held() + conn.input.large.as_ref().map_or(0, |it| it.missing());
+        let bytes = conn.input.request_bytes(conn.consumed);
 
-        // A short request frees nothing, and the later ones may depend on it, as on MULTI. The input
-        // of a suspended connection includes those later requests.
+        // A short request frees nothing, and the later ones may depend on it, as on MULTI. A suspended
+        // connection would free the request only once it is parsed again.
         let is_parsed = conn.is_open() || conn.input.large.is_some();
-        let is_long = is_parsed && bytes.saturating_sub(conn.consumed) >= shards::room::STEP_BYTES;
-        let is_discarded = is_long && conn.input.discard_request();
+        let is_discarded = is_parsed && bytes >= MIN_EVICTED_BYTES && conn.input.discard_request();
 
         if is_discarded {
             self.refused_bytes = self.refused_bytes.max(bytes);

@@ -134,7 +134,7 @@ impl RespServer {
             .filter(|_| cx.shard.is_sharded())
             .flat_map(|cross| cross.waits.keys());
         for key in across.copied().collect::<Vec<ConnKey>>() {
-            self.drain_client(cx, key);
+            self.drain_client(cx, key, Reason::Failover);
         }
     }
 

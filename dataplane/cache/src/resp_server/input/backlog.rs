@@ -14,6 +14,7 @@ use std::collections::VecDeque;
 use driver::{ConnKey, Driver, ReceiveMode};
 
 use crate::resp_server::RespServer;
+use crate::resp_server::client_budget::MIN_EVICTED_BYTES;
 use crate::resp_server::conn::{Conn, Reason};
 use crate::shard::Context;
 
@@ -126,7 +127,9 @@ impl RespServer {
             // A hard limit bounds what a client that does not read may cost, so its input counts, too.
             max_bytes = max_bytes.min(hard_limit.saturating_sub(conn.pending_output() as u64));
         }
-        if !is_blocked && !conn.stall.is_stalled {
+        if !is_blocked && buffered >= MIN_EVICTED_BYTES && shards::room::is_exhausted() {
+            self.pause(cx, key);
+        } else if !is_blocked && !conn.stall.is_stalled {
             if buffered > UNREAD_CREDIT {
                 self.pause(cx, key);
             }

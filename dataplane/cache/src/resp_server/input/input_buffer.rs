@@ -9,8 +9,7 @@ use std::mem::MaybeUninit;
 
 use driver::conn::{Pool, ReceivePath};
 use driver::{ConnKey, Driver};
-use shards::command::Framer;
-use shards::command::Span;
+use shards::command::{CommandSpec, Framer, Span, lookup, with_room_of};
 use shards::room;
 use store::{Blob, BlobBuilder, BlobSource};
 
@@ -168,6 +167,21 @@ impl Input {
         self.unread.len() + self.spans.len() * size_of::<Span>() + blobs + large
     }
 
+    /// The known length of the incomplete request that begins at `start`. Bytes that the parser has not
+    /// seen may belong to later requests.
+    pub(in crate::resp_server) fn request_bytes(&self, start: usize) -> usize {
+        let blobs: usize = self.blobs.iter().map(|(_, blob)| blob.len()).sum();
+
+        self.parser.position().saturating_sub(start) + self.parser.expected_len() + blobs
+    }
+
+    /// The command of the incomplete request.
+    fn command(&self) -> Option<&'static CommandSpec> {
+        let name = self.spans.first().filter(|name| **name != Span::ELSEWHERE)?;
+
+        lookup(self.unread.get(name.start as usize..)?.get(..name.len as usize)?)
+    }
+
     /// Appends the completed large bulk string to the current request's arguments.
     pub(in crate::resp_server) fn large_done(&mut self) {
         if let Some(large) = self.large.take() {
@@ -183,9 +197,12 @@ impl Input {
     pub(in crate::resp_server) fn has_room_for(&self, len: usize) -> bool {
         match &self.large {
             Some(large) => room::take(large.missing),
-            None if self.unread.len() < room::STEP_BYTES => true,
+            None if self.unread.len() < room::STEP_BYTES => room::with_reserve(|| room::take(len)),
             // The spans of short arguments take more than their text.
-            None => room::take(3 * len + store::pace::growth_copy(&self.unread, len)),
+            None => {
+                let bytes = 3 * len + store::pace::growth_copy(&self.unread, len);
+                room::take(bytes) || with_room_of(self.command(), || room::take(bytes))
+            }
         }
     }
 

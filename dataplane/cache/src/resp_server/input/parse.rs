@@ -6,6 +6,7 @@ use driver::ConnKey;
 use driver::conn::Pool;
 use shards::command::{
     Args, CommandSpec, Flags, Group, Shard, Span, incidental_copy_bytes, large_request,
+    with_room_of,
 };
 use shards::room;
 use shards::settings::Settings;
@@ -190,7 +191,7 @@ impl RequestParser<'_> {
             input.spans.iter().map(|it| size_of::<Span>() + it.len as usize).sum();
 
         let copied = short_bytes + spec.map_or(0, |spec| incidental_copy_bytes(spec, &args));
-        copied < room::STEP_BYTES || room::take(copied)
+        copied < room::STEP_BYTES || with_room_of(spec, || room::take(copied))
     }
 
     /// Adds a parsed request to the batch. Its arguments are the batch's spans from `first_span`

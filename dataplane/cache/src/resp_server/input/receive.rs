@@ -8,10 +8,10 @@ use std::io;
 use driver::{ConnKey, Driver, Event, RecvBuffer};
 use shards::room;
 
-use super::backlog::UNREAD_CREDIT;
+use super::backlog::{Backlog, UNREAD_CREDIT};
 use super::parse::{Parsed, RequestParser};
 use crate::resp_server::RespServer;
-use crate::resp_server::conn::Reason;
+use crate::resp_server::conn::{Gate, Reason};
 use crate::resp_server::execute::batch::{self, Fault, Source};
 use crate::shard::Context;
 
@@ -142,14 +142,16 @@ impl RespServer {
         recv_buffer: RecvBuffer,
     ) -> io::Result<()> {
         store::pace::bytes(recv_buffer.len() * PARSE_COST);
-        let Some(conn) = self.conns.get(key) else { return Ok(()) };
+        let conn = self.conns.get(key).filter(|conn| !conn.has_stopped_commands());
+        let Some(conn) = conn else { return Ok(()) };
+
         let (bytes, input) = (cx.driver.bytes(recv_buffer), &conn.input);
         let is_full =
             !conn.is_open() && input.large.is_none() && input.unread.len() > UNREAD_CREDIT;
         if is_full || !input.backlog.is_empty() {
-            // The bytes have arrived and cannot be refused, so the client goes before the node does.
-            if !room::with_reserve(|| room::take(bytes.len())) {
-                self.close_for_limit(cx, key, Reason::Evicted);
+            if !room::with_reserve(|| room::take(bytes.len())) && !matches!(conn.gate, Gate::Moving)
+            {
+                self.drop_input(cx, key);
                 return Ok(());
             }
             if conn.input.backlog.push(bytes) {
@@ -165,6 +167,18 @@ impl RespServer {
             return Ok(());
         }
         self.after_append(cx, key)
+    }
+
+    /// Ends a client whose waiting input has no room. It still gets the replies of all commands that
+    /// have started, and no other one runs.
+    #[cold]
+    fn drop_input<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        self.run_batch(cx);
+        self.drain_client(cx, key, Reason::Evicted);
+
+        if let Some(conn) = self.conns.get(key) {
+            conn.input.backlog = Backlog::default();
+        }
     }
 
     /// Parses the bytes that were just added to the input, unless the connection's parsing is

@@ -170,8 +170,16 @@ impl Exports<'_> {
 
         let cross = self.replies.cross.get_or_insert_with(|| CrossShard::new(me, now));
         let (id, databases) = (cross.next_op(), cx.shard.store.databases());
-        let start =
-            OpStart { id, partition, databases, random: 0, port, journaled: false, scripts: None };
+        let start = OpStart {
+            id,
+            partition,
+            databases,
+            random: 0,
+            port,
+            journaled: false,
+            scripts: None,
+            reservation: None,
+        };
         let (operation, step) = MultiShardOp::from_dump(start, &conn.session, spec, dialect);
         let started = StartedOperation {
             operation,
@@ -182,7 +190,6 @@ impl Exports<'_> {
             watch: Vec::new(),
             timer: None,
             tap: None,
-            _reservation: shards::room::Reservation::default(),
         };
         cross.operations.insert(id.number, Box::new(started));
         cross.steps.push_back((id.number, step));

@@ -290,6 +290,13 @@ pub(crate) fn xread(c: &mut Context<'_>) -> Done {
     let request = Request::parse(c.spec, c.args, c.start_time())?;
     let starts =
         request.keys.clone().map(|n| request.start(c, n)).collect::<Result<Vec<_>, _>>()?;
+
+    // A single entry never asks for room, but those that are never acknowledged add up.
+    let adds_pending = !request.no_ack && starts.iter().any(|it| matches!(it, Start::Undelivered));
+    if adds_pending && c.shard.memory_ceiling > 0 && base::room::is_exhausted() {
+        return Err(CommandError::NoRoom);
+    }
+
     let (mark, mut found) = (c.reply.mark(), 0);
     for (n, start) in request.keys.clone().zip(&starts) {
         found += usize::from(request.read(c, n, *start)?);
