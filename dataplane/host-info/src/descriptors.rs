@@ -32,6 +32,13 @@ const WATCH_SECONDS: u64 = 60;
 static FIRST_SCARCE: AtomicU64 = AtomicU64::new(u64::MAX);
 /// The value of [`seconds`] until which [`is_scarce`] asks the kernel; 0 if it does not.
 static WATCHED_UNTIL: AtomicU64 = AtomicU64::new(0);
+/// The highest number that [`supply`] has seen.
+static PEAK: AtomicU64 = AtomicU64::new(0);
+
+/// The most descriptors that have been open at once.
+pub fn peak() -> u64 {
+    PEAK.load(Relaxed)
+}
 
 /// The limit of open files of this process.
 pub fn limit() -> u64 {
@@ -114,6 +121,10 @@ pub fn keep_reserve() {
 #[inline]
 pub fn supply(fd: impl AsFd) -> Supply {
     let number = fd.as_fd().as_raw_fd() as u64;
+    if number > peak() {
+        PEAK.fetch_max(number, Relaxed);
+    }
+
     if number < FIRST_SCARCE.load(Relaxed) { Supply::Ample } else { low_supply(number) }
 }
 

@@ -14,8 +14,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 
 /// Each of the files is shorter.
 const MAX_FILE_BYTES: usize = 8 << 10;
-/// In cgroup v1, kernel memory beyond the limit divided by this value is taken for caches.
+/// In cgroup v1, kernel memory beyond the limit divided by this value is taken for caches, except for
+/// that of sockets.
 const MAX_KERNEL_DIVISOR: u64 = 16;
+/// The kernel's memory for an idle socket: its file, inode and protocol state.
+const SOCKET_BYTES: u64 = 5 << 10;
 /// The files that limit a cgroup. Above `memory.high`, the kernel all but stops a process.
 pub const LIMIT_FILES: [&str; 3] = ["memory.max", "memory.high", "memory.limit_in_bytes"];
 
@@ -218,8 +221,9 @@ impl GroupFiles {
         if !self.is_v2 {
             let [anonymous, shared] = fields(&self.stat, ["total_rss", "total_shmem"])?;
             let kernel = self.kernel.as_ref().and_then(number).unwrap_or(0);
+            let max_kernel = limit / MAX_KERNEL_DIVISOR + crate::descriptors::peak() * SOCKET_BYTES;
 
-            let total = (anonymous + shared).max(own) + kernel.min(limit / MAX_KERNEL_DIVISOR);
+            let total = (anonymous + shared).max(own) + kernel.min(max_kernel);
             return Some(GroupUse { total, sockets: 0 });
         }
 
