@@ -152,6 +152,13 @@ fn are_same(a: &[u8], b: &[u8]) -> bool {
         }
 }
 
+/// Whether the node has no memory for another bucket.
+fn lacks_memory_for(name: BucketName<'_>) -> bool {
+    let bytes = 2 * size_of::<BucketEntry>() + name.bytes.len();
+
+    !base::room::take(bytes) && base::room::is_exhausted()
+}
+
 /// The buckets of one shard.
 #[derive(Debug)]
 pub(super) struct Table {
@@ -253,6 +260,13 @@ impl Table {
         if self.live >= self.capacity as usize && !self.shares.has_room(name.bytes) {
             return None;
         }
+        if self.free == 0 && lacks_memory_for(name) {
+            self.sweep(now, SEARCH);
+            if self.free == 0 {
+                return None;
+            }
+        }
+
         let place = self.take_place()?;
         let entry = &mut self.places[place as usize];
         entry.bucket = bucket;

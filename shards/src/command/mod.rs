@@ -849,9 +849,15 @@ pub fn admit(
         reject_unadmitted(shard, session, (spec, args), reason, now, reply);
         return false;
     }
-    if !spec.flags.has(Flags::DENYOOM) || shard.has_room_for(spec, args, now) {
+
+    let has_room = match spec.flags.has(Flags::DENYOOM) {
+        true => shard.has_room_for(spec, args, now),
+        false => !spec.flags.has(Flags::MAY_GROW) || shard.has_room_to_change(args),
+    };
+    if has_room {
         return true;
     }
+
     shard.stats.refused_out_of_memory.add(1);
     reject_unadmitted(shard, session, (spec, args), &CommandError::OutOfMemory.text(), now, reply);
     false

@@ -69,6 +69,8 @@ impl Flags {
     pub const TIMED: Self = Self(1 << 23);
     /// The command may set a TTL that counts from its own time.
     pub const SETS_TTL: Self = Self(1 << 24);
+    /// The command may take memory, although it is allowed at `maxmemory`, like EXPIRE or RENAME.
+    pub const MAY_GROW: Self = Self(1 << 25);
 
     /// The union of both flag sets.
     pub const fn and(self, other: Self) -> Self {

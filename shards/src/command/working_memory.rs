@@ -287,6 +287,20 @@ impl Shard {
             || self.claim_for_write(self.write_bytes(spec, args))
     }
 
+    /// Whether the node has room for a command with [`Flags::MAY_GROW`]. It is refused only when all
+    /// work is, and not for the claim of another command.
+    #[inline]
+    pub(super) fn has_room_to_change(&self, args: &Args<'_>) -> bool {
+        let bytes = || args.from(0).map(|arg| ELEMENT_BYTES + arg.len()).sum();
+
+        self.memory_ceiling == 0 || room::take(bytes()) || !self.is_exhausted()
+    }
+
+    /// Whether work in progress has no room left, on a node that may refuse writes.
+    pub(super) fn is_exhausted(&self) -> bool {
+        self.memory_ceiling > 0 && !self.follows_writer() && room::is_exhausted()
+    }
+
     /// The memory that a write takes in addition to its arguments.
     #[inline(never)]
     pub(super) fn write_bytes(&self, spec: &CommandSpec, args: &Args<'_>) -> usize {

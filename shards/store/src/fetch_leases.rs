@@ -16,6 +16,8 @@ use crate::store::Key;
 /// Maximum number of CL.FETCH leases, each of which lets one client refresh a key, on one shard.
 /// Granting another one ends the oldest.
 const MAX_LEASES: usize = 65_536;
+/// The memory of a lease besides its key. Without room for it, the oldest one ends, too.
+const LEASE_BYTES: usize = 192;
 
 /// Identifies the key of a CL.FETCH lease by its database and hash, so that writes can look up a
 /// lease without allocating.
@@ -59,10 +61,16 @@ impl Refreshes {
             return Err(lease.deadline);
         }
         self.remove(id);
+
+        let lacks_memory =
+            !base::room::take(LEASE_BYTES + key.bytes.len()) && base::room::is_exhausted();
         // Removing up to two for each new lease shrinks the table at a constant cost.
         for _ in 0..2 {
             let Some(&oldest) = self.by_age.values().next() else { break };
-            if self.leases.len() >= MAX_LEASES || self.leases[&oldest].deadline <= now {
+            if lacks_memory
+                || self.leases.len() >= MAX_LEASES
+                || self.leases[&oldest].deadline <= now
+            {
                 self.remove(oldest);
             }
         }

@@ -12,7 +12,7 @@ use base::room::{AMPLE_BYTES, Need, Room};
 use controlplane::stats::Usage;
 use dataplane::publish::Publisher;
 use dataplane::shard::{MemoryLimits, ShardHandle};
-use driver::Waker;
+use driver::{Owner, Waker};
 use host_info::memory::MemoryReading;
 use jobs::{JobService, TASK_MEMORY};
 use shards::settings::Settings;
@@ -196,7 +196,8 @@ impl Watch {
 
             let longest = held.keys.min(LONGEST_ELEMENT.bytes() as u64);
             let key_shards = self.sum(|shard| shard.shard_stats.key_shards.get()).max(1);
-            let kept = policy::room_for_copies(longest, key_shards, reading.limit);
+            let kept = policy::room_for_copies(longest, key_shards, reading.limit)
+                + policy::room_for_clients(self.clients());
             self.source.kept_for_copies.store(kept, Relaxed);
 
             let room = self.source.room();
@@ -223,6 +224,12 @@ impl Watch {
 
     fn sum(&self, read: impl Fn(&ShardHandle) -> u64) -> u64 {
         self.shards.iter().map(|shard| read(shard)).sum()
+    }
+
+    fn clients(&self) -> u64 {
+        let clients = &self.shards[0].clients;
+
+        [Owner::Resp, Owner::Http, Owner::Tcp].map(|system| clients.of(system).len()).iter().sum()
     }
 
     fn holdings(&self) -> Holdings {

@@ -109,6 +109,16 @@ pub(super) fn room_for_copies(longest_element: u64, shards: u64, limit: u64) -> 
     (copies + queued).saturating_sub(COPY_UNITS * unit)
 }
 
+/// The bytes that keys and caches must leave free for idle clients, which may all become active at once.
+pub(super) fn room_for_clients(clients: u64) -> u64 {
+    /// The pages that a short request and its reply take.
+    const CLIENT_BYTES: u64 = 8 << 10;
+    /// The last units have room for this many anyway.
+    const CLIENTS_PER_STEP: u64 = 256;
+
+    clients / CLIENTS_PER_STEP * CLIENTS_PER_STEP * CLIENT_BYTES
+}
+
 /// Unsent HTTP bytes get a quarter of the room, since their buffers are larger than their contents.
 fn http_unsent_limit(room: Room) -> u64 {
     let left = room.above(Need::Write).max(0) as u64;
@@ -158,6 +168,11 @@ mod tests {
         let kept = |element| room_for_copies(element, 1, 1_000 * MB) / MB;
 
         assert_eq!([2 * MB, 10 * MB, 100 * MB].map(kept), [0, 60, 240]);
+    }
+
+    #[test]
+    fn only_many_clients_take_room_from_the_keys() {
+        assert_eq!([255, 256, 3_000].map(|clients| room_for_clients(clients) >> 20), [0, 2, 22]);
     }
 
     #[test]

@@ -21,7 +21,7 @@ use shards::multi_shard::{MultiShardOp, Step};
 use shards::session::{PortableSession, Session};
 
 use super::RespServer;
-use super::conn::{Conn, Gate};
+use super::conn::{Conn, Gate, Reason};
 use super::cross_shard::in_flight::CrossShard;
 use super::output::pubsub::number_of;
 use super::output::replies::Replies;

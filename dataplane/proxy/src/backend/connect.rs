@@ -75,6 +75,9 @@ impl HttpProxy {
         if descriptors::is_scarce() {
             self.share_last_descriptors(cx, target)?;
         }
+        if base::room::is_exhausted() {
+            return Err(ProxyError::NoMemory);
+        }
 
         let security = |tls: &UpstreamTls, to| {
             Some(tls.for_http(to, target.is_http2, std::mem::take(&mut preface)))

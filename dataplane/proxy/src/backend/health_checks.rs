@@ -209,9 +209,12 @@ impl HttpProxy {
             if !std::mem::replace(&mut check.is_running, true)
                 && let Err(error) = self.begin_probe(cx, target)
             {
-                // A lack of descriptors or ports says nothing of the endpoint.
-                let result = (!matches!(error, ProxyError::NoDescriptor | ProxyError::NoPort))
-                    .then_some(Err(error.into()));
+                // A lack of descriptors, ports or memory says nothing of the endpoint.
+                let is_shortage = matches!(
+                    error,
+                    ProxyError::NoDescriptor | ProxyError::NoPort | ProxyError::NoMemory
+                );
+                let result = (!is_shortage).then_some(Err(error.into()));
                 self.backends.checks.record(
                     target.slot,
                     result,

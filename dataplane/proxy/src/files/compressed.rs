@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use base::room::{self, Need};
 use base::time::Nanos;
 use routing::config::extension_filters::Encoding;
 use zlib_rs::crc32::crc32;
@@ -122,7 +123,9 @@ impl CompressedFiles {
 
         let recording_bytes = self.recording_bytes + version.len as usize;
         let divisor = if self.recording_bytes == 0 { 1 } else { RECORDING_DIVISOR };
-        if recording_bytes > self.files.max_bytes() / divisor {
+        if recording_bytes > self.files.max_bytes() / divisor
+            || !room::has(Need::Buffer, recording_bytes)
+        {
             return None;
         }
 

@@ -280,10 +280,16 @@ pub(crate) fn rejection(
             "EXECABORT Transaction discarded because of: {reason}"
         )));
     }
-    let mut specs = specs;
-    if !specs.any(|spec| spec.flags.has(Flags::DENYOOM)) || has_room(shard) {
+
+    let flags = specs.fold(Flags::NONE, |flags, spec| flags.and(spec.flags));
+    let lacks_room = match flags.has(Flags::DENYOOM) {
+        true => !has_room(shard),
+        false => flags.has(Flags::MAY_GROW) && shard.is_exhausted(),
+    };
+    if !lacks_room {
         return None;
     }
+
     shard.stats.refused_out_of_memory.add(1);
     let reason = CommandError::OutOfMemory.text();
     Some(CommandError::Other(format!("EXECABORT Transaction discarded because of: {reason}")))

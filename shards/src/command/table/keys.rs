@@ -30,22 +30,22 @@ pub(super) const ALL: &[CommandSpec] = &[
         .tips(&["request_policy:multi_shard", "response_policy:agg_sum"])
         .doc("1.0.0", "O(N) in the number of keys", "Counts the keys that exist."),
     command("expire", -3, "<key> <seconds> [ NX | XX | GT | LT ]", expiry::expire)
-        .is(Group::Generic, &[Flags::WRITE, Flags::FAST, Flags::KEYSPACE, Flags::SETS_TTL], KeySpec::ONE)
+        .is(Group::Generic, &[Flags::WRITE, Flags::MAY_GROW, Flags::FAST, Flags::KEYSPACE, Flags::SETS_TTL], KeySpec::ONE)
         .key_access(&["RW update"])
         .doc("1.0.0", "O(1)", "Lets a key expire after a number of seconds, optionally under a \
             condition."),
     command("expireat", -3, "<key> <unix-time-seconds> [ NX | XX | GT | LT ]", expiry::expireat)
-        .is(Group::Generic, &[Flags::WRITE, Flags::FAST, Flags::KEYSPACE], KeySpec::ONE)
+        .is(Group::Generic, &[Flags::WRITE, Flags::MAY_GROW, Flags::FAST, Flags::KEYSPACE], KeySpec::ONE)
         .key_access(&["RW update"])
         .doc("1.2.0", "O(1)", "Lets a key expire at a time in seconds since 1970, optionally \
             under a condition."),
     command("pexpire", -3, "<key> <milliseconds> [ NX | XX | GT | LT ]", expiry::pexpire)
-        .is(Group::Generic, &[Flags::WRITE, Flags::FAST, Flags::KEYSPACE, Flags::SETS_TTL], KeySpec::ONE)
+        .is(Group::Generic, &[Flags::WRITE, Flags::MAY_GROW, Flags::FAST, Flags::KEYSPACE, Flags::SETS_TTL], KeySpec::ONE)
         .key_access(&["RW update"])
         .doc("2.6.0", "O(1)", "Lets a key expire after a number of milliseconds, optionally \
             under a condition."),
     command("pexpireat", -3, "<key> <unix-time-milliseconds> [ NX | XX | GT | LT ]", expiry::pexpireat)
-        .is(Group::Generic, &[Flags::WRITE, Flags::FAST, Flags::KEYSPACE], KeySpec::ONE)
+        .is(Group::Generic, &[Flags::WRITE, Flags::MAY_GROW, Flags::FAST, Flags::KEYSPACE], KeySpec::ONE)
         .key_access(&["RW update"])
         .doc("2.6.0", "O(1)", "Lets a key expire at a time in milliseconds since 1970, \
             optionally under a condition."),
@@ -64,7 +64,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .tips(&["request_policy:all_shards", "nondeterministic_output_order"])
         .doc("1.0.0", "O(N) in the number of keys of the database", "Returns all keys that match a pattern."),
     command("move", 3, "<key> <db>", keys::move_key)
-        .is(Group::Generic, &[Flags::WRITE, Flags::FAST, Flags::KEYSPACE], KeySpec::ONE)
+        .is(Group::Generic, &[Flags::WRITE, Flags::MAY_GROW, Flags::FAST, Flags::KEYSPACE], KeySpec::ONE)
         .key_access(&["RW access update"])
         .doc("1.0.0", "O(N) in the length of the value", "Moves a key to another database if it \
             does not exist there."),
@@ -113,13 +113,13 @@ pub(super) const ALL: &[CommandSpec] = &[
         .tips(&["request_policy:all_shards", "response_policy:special", "nondeterministic_output"])
         .doc("1.0.0", "O(1)", "Returns a random key of the database."),
     command("rename", 3, "<key> <newkey>", keys::rename)
-        .is(Group::Generic, &[Flags::WRITE, Flags::KEYSPACE], KeySpec::TWO)
+        .is(Group::Generic, &[Flags::WRITE, Flags::MAY_GROW, Flags::KEYSPACE], KeySpec::TWO)
         .request_policy(RequestPolicy::Rename)
         .key_access(&["RW access delete", "OW update"])
         .doc("1.0.0", "O(N) in the length of the value", "Renames a key. An existing key with \
             the new name is replaced."),
     command("renamenx", 3, "<key> <newkey>", keys::renamenx)
-        .is(Group::Generic, &[Flags::WRITE, Flags::FAST, Flags::KEYSPACE], KeySpec::TWO)
+        .is(Group::Generic, &[Flags::WRITE, Flags::MAY_GROW, Flags::FAST, Flags::KEYSPACE], KeySpec::TWO)
         .request_policy(RequestPolicy::RenameIfFree)
         .key_access(&["RW access delete", "OW insert"])
         .doc("1.0.0", "O(N) in the length of the value", "Renames a key if no key has the new \

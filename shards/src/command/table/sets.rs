@@ -59,7 +59,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("6.2.0", "O(N) in the number of members given", "Tests for several members whether \
             a set has them."),
     command("smove", 4, "<source> <destination> <member>", sets::smove)
-        .is(Group::Set, &[Flags::WRITE, Flags::FAST], KeySpec::TWO)
+        .is(Group::Set, &[Flags::WRITE, Flags::MAY_GROW, Flags::FAST], KeySpec::TWO)
         .request_policy(RequestPolicy::Gather)
         .key_access(&["RW access delete", "RW insert"])
         .doc("1.0.0", "O(1)", "Moves a member from one set to another."),

@@ -24,7 +24,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .key_access(&["RW update"])
         .doc("5.0.0", "O(1), plus the trimmed entries", "Appends an entry and returns its ID."),
     command("xautoclaim", -6, "<key> <group> <consumer> <min-idle-time> <start> [ COUNT <count> ] [ JUSTID ]", pending::xautoclaim)
-        .is(Group::Stream, &[Flags::WRITE, Flags::FAST], KeySpec::ONE)
+        .is(Group::Stream, &[Flags::WRITE, Flags::MAY_GROW, Flags::FAST], KeySpec::ONE)
         .key_access(&["RW access delete"])
         .doc("6.2.0", "O(N) in the number of entries examined", "Transfers idle pending entries to a consumer, and returns a cursor."),
     command("xcfgset", -2, "<key> [ IDMP-DURATION <seconds> ] [ IDMP-MAXSIZE <count> ]", idempotent::xcfgset)
@@ -32,7 +32,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .key_access(&["RW update"])
         .doc("8.6.0", "O(1)", "Sets how long and how many messages of each idempotent producer are remembered."),
     command("xclaim", -6, "<key> <group> <consumer> <min-idle-time> <id> ... [ IDLE <ms> ] [ TIME <unix-time-milliseconds> ] [ RETRYCOUNT <count> ] [ FORCE ] [ JUSTID ] [ LASTID <lastid> ]", pending::xclaim)
-        .is(Group::Stream, &[Flags::WRITE, Flags::FAST], KeySpec::ONE)
+        .is(Group::Stream, &[Flags::WRITE, Flags::MAY_GROW, Flags::FAST], KeySpec::ONE)
         .key_access(&["RW access update"])
         .doc("5.0.0", "O(log N) for each ID", "Transfers pending entries to a consumer."),
     command("xdel", -3, "<key> <id> ...", entries::xdel)

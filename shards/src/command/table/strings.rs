@@ -58,7 +58,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .key_access(&["RW access delete"])
         .doc("6.2.0", "O(1)", "Returns the value of a key and deletes the key."),
     command("getex", -2, "<key> [ EX <seconds> | PX <milliseconds> | EXAT <unix-time-seconds> | PXAT <unix-time-milliseconds> | PERSIST ]", strings::getex)
-        .is(Group::String, &[Flags::WRITE, Flags::FAST, Flags::SETS_TTL], KeySpec::ONE)
+        .is(Group::String, &[Flags::WRITE, Flags::MAY_GROW, Flags::FAST, Flags::SETS_TTL], KeySpec::ONE)
         .key_access(&["RW access update"])
         .doc("6.2.0", "O(1)", "Returns the value of a key and sets or removes its expiry time."),
     command("getrange", 4, "<key> <start> <end>", strings::getrange)

@@ -306,6 +306,28 @@ fn entries_that_are_never_acknowledged_stop_at_the_end_of_the_room() {
 }
 
 #[test]
+fn commands_that_maxmemory_allows_stop_growing_at_the_end_of_the_room() {
+    let mut client = limited(0, EvictionPolicy::NoEviction);
+    client.run_line("SADD s a b");
+    client.run_line("HSET h f v");
+    client.shard.memory_ceiling = 1;
+
+    let lines = ["EXPIRE s 99", "HEXPIRE h 99 FIELDS 1 f", "SMOVE s t a", "RENAME t u", "MOVE u 1"];
+    for line in lines {
+        let reply = with_source(|| room_of(3 << 20), || client.run_line(line));
+        assert!(reply.starts_with("-OOM"), "{line}: {reply}");
+
+        client.run_line("MULTI");
+        client.run_line(line);
+        let reply = with_source(|| room_of(3 << 20), || client.run_line("EXEC"));
+        assert!(reply.starts_with("-EXECABORT"), "{line}: {reply}");
+
+        let reply = with_source(four_units, || client.run_line(line));
+        assert!(!reply.starts_with('-'), "{line}: {reply}");
+    }
+}
+
+#[test]
 fn a_long_deletion_on_several_shards_may_use_the_reserve() {
     let mut client = limited(0, EvictionPolicy::NoEviction);
     client.shard.memory_ceiling = 100 << 20;

@@ -96,6 +96,11 @@ impl<'j> Selection<'j> {
                 self.segment(segment, value, &mut location, &mut matches)?;
             }
         }
+
+        // The caller makes a result for each match.
+        if matches.len() >= UNCHECKED_MATCHES && !base::room::take(size_of_val(&*matches)) {
+            return Err(JsonError::NoRoom);
+        }
         Ok(matches)
     }
 
@@ -151,7 +156,9 @@ impl<'j> Selection<'j> {
                 continue;
             }
             self.spend(MATCH_COST + location.len() / 8)?;
-            if out.len() >= UNCHECKED_MATCHES && !base::room::take(MATCH_BYTES) {
+
+            let moved = if out.len() == out.capacity() { size_of_val(out.as_slice()) } else { 0 };
+            if out.len() >= UNCHECKED_MATCHES && !base::room::take(MATCH_BYTES + moved) {
                 return Err(JsonError::NoRoom);
             }
             pace::push(out, Match { location: [location, &[position]].concat(), value: child });

@@ -18,6 +18,7 @@ use shards::stripes::StripeSet;
 use store::lock_table::{OpId, SlotSet};
 
 use crate::resp_server::RespServer;
+use crate::resp_server::conn::Reason;
 use crate::resp_server::cross_shard::in_flight::CrossShard;
 use crate::shard::Context;
 

@@ -2,6 +2,7 @@
 //!
 //! The levels favor speed, and the windows are small, since each slow client holds one encoder.
 
+use base::room::{self, Need};
 use brotli::enc::encode::{BrotliEncoderOperation, BrotliEncoderStateStruct};
 use routing::config::extension_filters::Encoding;
 use zlib_rs::{Deflate, DeflateConfig, DeflateFlush, Status};
@@ -135,7 +136,10 @@ impl EncoderPool {
     }
 
     fn create(&mut self, encoding: Encoding) -> Option<Encoder> {
-        while self.bytes + memory_bytes(encoding) > MAX_POOL_BYTES {
+        // An encoder takes its memory only as it works, so there must be room for the whole pool.
+        let fits = |bytes| bytes <= MAX_POOL_BYTES && room::has(Need::Buffer, bytes);
+
+        while !fits(self.bytes + memory_bytes(encoding)) {
             self.bytes -= memory_bytes(self.idle.pop()?.encoding());
         }
         self.bytes += memory_bytes(encoding);
