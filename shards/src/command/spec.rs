@@ -69,8 +69,11 @@ impl Flags {
     pub const TIMED: Self = Self(1 << 23);
     /// The command may set a TTL that counts from its own time.
     pub const SETS_TTL: Self = Self(1 << 24);
-    /// The command may take memory, although it is allowed at `maxmemory`, like EXPIRE or RENAME.
-    pub const MAY_GROW: Self = Self(1 << 25);
+    /// The write also runs on a node without room, since it only removes data or asks for room itself.
+    pub const ALLOW_FULL: Self = Self(1 << 25);
+    /// The write is allowed at `maxmemory`, but may take memory, like EXPIRE. The table sets this flag for
+    /// each write that has neither [`Self::DENYOOM`] nor [`Self::ALLOW_FULL`].
+    pub const MAY_GROW: Self = Self(1 << 26);
 
     /// The union of both flag sets.
     pub const fn and(self, other: Self) -> Self {

@@ -88,6 +88,11 @@ impl CommandSpec {
         // anyway.
         let is_quick = flags.has(Flags::FAST) || matches!(group, Group::String);
         let flags = if is_quick { flags } else { flags.and(Flags::TIMED) };
+
+        let may_grow =
+            flags.has(Flags::WRITE) && !flags.has(Flags::DENYOOM) && !flags.has(Flags::ALLOW_FULL);
+        let flags = if may_grow { flags.and(Flags::MAY_GROW) } else { flags };
+
         let (proxy_route, relay_route) = default_routes(group, flags, keys);
         Self { group, flags, keys, request_policy, proxy_route, relay_route, ..self }
     }

@@ -39,8 +39,7 @@ pub(super) fn ask(bytes: usize) -> Result<(), CommandError> {
 /// Runs a question for room on behalf of a request. A write that cannot add data, such as DEL, may use
 /// the reserve, so that a full node can be emptied.
 pub fn with_room_of<T>(spec: Option<&CommandSpec>, ask: impl FnOnce() -> T) -> T {
-    let only_removes =
-        spec.is_some_and(|it| it.flags.has(Flags::WRITE) && !it.flags.has(Flags::DENYOOM));
+    let only_removes = spec.is_some_and(|it| it.flags.has(Flags::ALLOW_FULL));
 
     if only_removes { room::with_reserve(ask) } else { ask() }
 }
@@ -217,6 +216,29 @@ pub(super) fn limit_piece(reply: &mut Reply, mark: Mark) {
         && !room::with_reserve(|| room::take(reply.copied_since(mark)))
     {
         reply.replace_by_error(mark, "OOM");
+    }
+}
+
+/// Refuses the writes of a transaction that follow a command without room. They could otherwise remove
+/// data that the client has not received, as LTRIM does after LRANGE.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct WriteBarrier {
+    is_raised: bool,
+}
+
+impl WriteBarrier {
+    /// Notes the reply of a command, which begins at `mark`.
+    #[inline]
+    pub(crate) fn note(&mut self, reply: &Reply, mark: Mark) {
+        let is_refusal = |error: &[u8]| error.starts_with(CommandError::NO_ROOM.as_bytes());
+
+        self.is_raised |= reply.error_since(mark).is_some_and(is_refusal);
+    }
+
+    /// Whether the next command must get [`CommandError::NO_ROOM`] instead of running.
+    #[inline]
+    pub(crate) fn refuses(self, spec: &CommandSpec) -> bool {
+        self.is_raised && spec.may_write()
     }
 }
 

@@ -19,14 +19,18 @@ use store::lock_table::{LockRequest, LockTable, OpId, SlotSet};
 
 use super::isolation::{Isolation, WaitTime};
 use super::reservations::{ReservationId, Reservations};
+use super::sub_command::refused;
 use super::{
     Atomicity, ClientInfo, Part, PartState, ShardTask, Started, SubCommand, SubReply, TaskReply,
     Work,
 };
-use crate::command::{CommandSpec, IncrementalOp, NodeApi, RequestPolicy, STEP_ENTRIES, Shard};
+use crate::command::{
+    CommandError, CommandSpec, IncrementalOp, NodeApi, RequestPolicy, STEP_ENTRIES, Shard,
+    WriteBarrier,
+};
 use crate::ids::{DbId, SlotId};
 use crate::partition::Partition;
-use crate::reply::Reply;
+use crate::reply::{Mark, Reply};
 use crate::session::Session;
 use crate::time::{Nanos, Now};
 
@@ -338,6 +342,7 @@ pub struct RunningTask {
     held: Option<LockRequest>,
     isolation: Isolation,
     reservation: Reservation,
+    barrier: WriteBarrier,
     client: ClientInfo,
     uninterrupted: bool,
     left: std::vec::IntoIter<SubCommand>,
@@ -397,6 +402,7 @@ impl From<ShardTask> for RunningTask {
             held: task.held,
             isolation: task.isolation,
             reservation: task.reservation,
+            barrier: WriteBarrier::default(),
             client: task.client,
             uninterrupted: task.uninterrupted,
             left: task.commands.into_iter(),
@@ -550,9 +556,19 @@ impl RunningTask {
                 }
                 _ => None,
             };
+            if matches!(&part.work, Work::Command(spec, _) if self.barrier.refuses(spec)) {
+                self.replies.push(SubReply::Reply(refused(&CommandError::NoRoom, part.protocol)));
+                continue;
+            }
+
             stopwatch.turn_to(spec, shard, node);
             match part.run(shard, session, node, self.uninterrupted, now) {
-                Started::Done(reply) => self.replies.push(reply),
+                Started::Done(reply) => {
+                    if let SubReply::Reply(reply) = &reply {
+                        self.barrier.note(reply, Mark::START);
+                    }
+                    self.replies.push(reply);
+                }
                 Started::Incremental(op, reply) => {
                     self.incremental = Some(Incremental::Command(spec, op, reply));
                     return false;

@@ -15,7 +15,7 @@ use crate::slot::slot_of;
 use crate::time::Now;
 
 use super::pubsub;
-use crate::command::working_memory::limit_queued_reply;
+use crate::command::working_memory::{WriteBarrier, limit_queued_reply};
 use crate::command::{
     Args, Availability, COMMAND_NS, CommandError, CommandSpec, Context, Flags, Flow, Group, Shard,
     access, databases, execute, execute_observed, observers, select_of,
@@ -237,12 +237,19 @@ pub(crate) fn exec(c: &mut Context<'_>) -> Done {
     if let Some(rejection) = rejection(c.shard, specs, |shard| shard.transaction_has_room) {
         return Err(rejection);
     }
+
+    let mut barrier = WriteBarrier::default();
     c.reply.array(transaction.queue.len());
     for (n, (spec, args)) in transaction.queue.iter().enumerate() {
         if let Some(error) = transaction.denied.get(&n) {
             c.reply.error(error.text().as_bytes());
             continue;
         }
+        if barrier.refuses(spec) {
+            c.reply.error(CommandError::NO_ROOM.as_bytes());
+            continue;
+        }
+
         let args = args.as_args();
         c.shard.claim_reserved(&reservation, spec, &args);
 
@@ -253,6 +260,7 @@ pub(crate) fn exec(c: &mut Context<'_>) -> Done {
             execute(c.shard, c.session, c.node, spec, &args, c.now, c.reply, true)
         };
         limit_queued_reply(spec, c.reply, mark);
+        barrier.note(c.reply, mark);
 
         debug_assert!(!matches!(flow, Flow::Pending(_)), "commands within EXEC complete at once");
         // A later command must not cancel a pending close.

@@ -9,7 +9,7 @@ use crate::command::types::{field_expiry, hashes};
 #[rustfmt::skip]
 pub(super) const ALL: &[CommandSpec] = &[
     command("hdel", -3, "<key> <field> ...", hashes::hdel)
-        .is(Group::Hash, &[Flags::WRITE, Flags::FAST], KeySpec::ONE)
+        .is(Group::Hash, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::FAST], KeySpec::ONE)
         .key_access(&["RW delete"])
         .doc("2.0.0", "O(N) in the number of fields given", "Deletes fields. The key disappears \
             with its last field."),
@@ -18,22 +18,22 @@ pub(super) const ALL: &[CommandSpec] = &[
         .key_access(&["RO"])
         .doc("2.0.0", "O(1)", "Tests whether a hash has a field."),
     command("hexpire", -6, "<key> <seconds> [ NX | XX | GT | LT ] FIELDS <numfields> <field> ...", field_expiry::hexpire)
-        .is(Group::Hash, &[Flags::WRITE, Flags::MAY_GROW, Flags::FAST, Flags::SETS_TTL], KeySpec::ONE)
+        .is(Group::Hash, &[Flags::WRITE, Flags::FAST, Flags::SETS_TTL], KeySpec::ONE)
         .key_access(&["RW update"])
         .doc("9.0.0", "O(N log N) in the number of fields given", "Lets fields expire after a \
             number of seconds, optionally under a condition."),
     command("hpexpire", -6, "<key> <milliseconds> [ NX | XX | GT | LT ] FIELDS <numfields> <field> ...", field_expiry::hpexpire)
-        .is(Group::Hash, &[Flags::WRITE, Flags::MAY_GROW, Flags::FAST, Flags::SETS_TTL], KeySpec::ONE)
+        .is(Group::Hash, &[Flags::WRITE, Flags::FAST, Flags::SETS_TTL], KeySpec::ONE)
         .key_access(&["RW update"])
         .doc("9.0.0", "O(N log N) in the number of fields given", "Lets fields expire after a \
             number of milliseconds, optionally under a condition."),
     command("hexpireat", -6, "<key> <unix-time-seconds> [ NX | XX | GT | LT ] FIELDS <numfields> <field> ...", field_expiry::hexpireat)
-        .is(Group::Hash, &[Flags::WRITE, Flags::MAY_GROW, Flags::FAST], KeySpec::ONE)
+        .is(Group::Hash, &[Flags::WRITE, Flags::FAST], KeySpec::ONE)
         .key_access(&["RW update"])
         .doc("9.0.0", "O(N log N) in the number of fields given", "Lets fields expire at a time \
             in seconds since 1970, optionally under a condition."),
     command("hpexpireat", -6, "<key> <unix-time-milliseconds> [ NX | XX | GT | LT ] FIELDS <numfields> <field> ...", field_expiry::hpexpireat)
-        .is(Group::Hash, &[Flags::WRITE, Flags::MAY_GROW, Flags::FAST], KeySpec::ONE)
+        .is(Group::Hash, &[Flags::WRITE, Flags::FAST], KeySpec::ONE)
         .key_access(&["RW update"])
         .doc("9.0.0", "O(N log N) in the number of fields given", "Lets fields expire at a time \
             in milliseconds since 1970, optionally under a condition."),
@@ -58,7 +58,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("9.0.0", "O(N) in the number of fields given", "Returns the remaining lifetimes of \
             fields in milliseconds."),
     command("hpersist", -5, "<key> FIELDS <numfields> <field> ...", field_expiry::hpersist)
-        .is(Group::Hash, &[Flags::WRITE, Flags::FAST], KeySpec::ONE)
+        .is(Group::Hash, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::FAST], KeySpec::ONE)
         .key_access(&["RW update"])
         .doc("9.0.0", "O(N log N) in the number of fields given", "Removes the expiry times of \
             fields."),
@@ -72,12 +72,12 @@ pub(super) const ALL: &[CommandSpec] = &[
         .tips(&["nondeterministic_output_order"])
         .doc("2.0.0", "O(N) in the number of fields", "Returns all fields and their values."),
     command("hgetdel", -5, "<key> FIELDS <numfields> <field> ...", field_expiry::hgetdel)
-        .is(Group::Hash, &[Flags::WRITE, Flags::FAST], KeySpec::ONE)
+        .is(Group::Hash, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::FAST], KeySpec::ONE)
         .key_access(&["RW access delete"])
         .doc("9.1.0", "O(N) in the number of fields given", "Returns the values of fields and \
             deletes the fields."),
     command("hgetex", -5, "<key> [ EX <seconds> | PX <milliseconds> | EXAT <unix-time-seconds> | PXAT <unix-time-milliseconds> | PERSIST ] FIELDS <numfields> <field> ...", field_expiry::hgetex)
-        .is(Group::Hash, &[Flags::WRITE, Flags::MAY_GROW, Flags::FAST, Flags::SETS_TTL], KeySpec::ONE)
+        .is(Group::Hash, &[Flags::WRITE, Flags::FAST, Flags::SETS_TTL], KeySpec::ONE)
         .key_access(&["RW access update"])
         .doc("9.0.0", "O(N) in the number of fields given", "Returns the values of fields and \
             sets or removes their expiry times."),

@@ -11,7 +11,7 @@ use crate::command::{CommandSpec, Flags, Group, KeySpec, RequestPolicy};
 const COST: &str = "O(N) in the size of the selected values";
 const READ: &[Flags] = &[Flags::READONLY];
 const GROW: &[Flags] = &[Flags::WRITE, Flags::DENYOOM];
-const SHRINK: &[Flags] = &[Flags::WRITE];
+const SHRINK: &[Flags] = &[Flags::WRITE, Flags::ALLOW_FULL];
 
 const fn read(
     name: &'static str,

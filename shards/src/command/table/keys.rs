@@ -18,7 +18,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("6.2.0", "O(N) in the length of the value", "Copies a key to another one, \
             optionally in another database."),
     command("del", -2, "<key> ...", keys::del)
-        .is(Group::Generic, &[Flags::WRITE, Flags::KEYSPACE], KeySpec::ALL)
+        .is(Group::Generic, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::KEYSPACE], KeySpec::ALL)
         .request_policy(RequestPolicy::Sum)
         .key_access(&["RM delete"])
         .tips(&["request_policy:multi_shard", "response_policy:agg_sum"])
@@ -30,22 +30,22 @@ pub(super) const ALL: &[CommandSpec] = &[
         .tips(&["request_policy:multi_shard", "response_policy:agg_sum"])
         .doc("1.0.0", "O(N) in the number of keys", "Counts the keys that exist."),
     command("expire", -3, "<key> <seconds> [ NX | XX | GT | LT ]", expiry::expire)
-        .is(Group::Generic, &[Flags::WRITE, Flags::MAY_GROW, Flags::FAST, Flags::KEYSPACE, Flags::SETS_TTL], KeySpec::ONE)
+        .is(Group::Generic, &[Flags::WRITE, Flags::FAST, Flags::KEYSPACE, Flags::SETS_TTL], KeySpec::ONE)
         .key_access(&["RW update"])
         .doc("1.0.0", "O(1)", "Lets a key expire after a number of seconds, optionally under a \
             condition."),
     command("expireat", -3, "<key> <unix-time-seconds> [ NX | XX | GT | LT ]", expiry::expireat)
-        .is(Group::Generic, &[Flags::WRITE, Flags::MAY_GROW, Flags::FAST, Flags::KEYSPACE], KeySpec::ONE)
+        .is(Group::Generic, &[Flags::WRITE, Flags::FAST, Flags::KEYSPACE], KeySpec::ONE)
         .key_access(&["RW update"])
         .doc("1.2.0", "O(1)", "Lets a key expire at a time in seconds since 1970, optionally \
             under a condition."),
     command("pexpire", -3, "<key> <milliseconds> [ NX | XX | GT | LT ]", expiry::pexpire)
-        .is(Group::Generic, &[Flags::WRITE, Flags::MAY_GROW, Flags::FAST, Flags::KEYSPACE, Flags::SETS_TTL], KeySpec::ONE)
+        .is(Group::Generic, &[Flags::WRITE, Flags::FAST, Flags::KEYSPACE, Flags::SETS_TTL], KeySpec::ONE)
         .key_access(&["RW update"])
         .doc("2.6.0", "O(1)", "Lets a key expire after a number of milliseconds, optionally \
             under a condition."),
     command("pexpireat", -3, "<key> <unix-time-milliseconds> [ NX | XX | GT | LT ]", expiry::pexpireat)
-        .is(Group::Generic, &[Flags::WRITE, Flags::MAY_GROW, Flags::FAST, Flags::KEYSPACE], KeySpec::ONE)
+        .is(Group::Generic, &[Flags::WRITE, Flags::FAST, Flags::KEYSPACE], KeySpec::ONE)
         .key_access(&["RW update"])
         .doc("2.6.0", "O(1)", "Lets a key expire at a time in milliseconds since 1970, \
             optionally under a condition."),
@@ -64,7 +64,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .tips(&["request_policy:all_shards", "nondeterministic_output_order"])
         .doc("1.0.0", "O(N) in the number of keys of the database", "Returns all keys that match a pattern."),
     command("move", 3, "<key> <db>", keys::move_key)
-        .is(Group::Generic, &[Flags::WRITE, Flags::MAY_GROW, Flags::FAST, Flags::KEYSPACE], KeySpec::ONE)
+        .is(Group::Generic, &[Flags::WRITE, Flags::FAST, Flags::KEYSPACE], KeySpec::ONE)
         .key_access(&["RW access update"])
         .doc("1.0.0", "O(N) in the length of the value", "Moves a key to another database if it \
             does not exist there."),
@@ -98,7 +98,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .tips(&["nondeterministic_output"])
         .doc("2.2.3", "O(1)", "Returns the number of references to a value, which is always 1."),
     command("persist", 2, "<key>", expiry::persist)
-        .is(Group::Generic, &[Flags::WRITE, Flags::FAST, Flags::KEYSPACE], KeySpec::ONE)
+        .is(Group::Generic, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::FAST, Flags::KEYSPACE], KeySpec::ONE)
         .key_access(&["RW update"])
         .doc("2.2.0", "O(1)", "Removes the expiry time of a key."),
     command("pttl", 2, "<key>", expiry::pttl)
@@ -113,13 +113,13 @@ pub(super) const ALL: &[CommandSpec] = &[
         .tips(&["request_policy:all_shards", "response_policy:special", "nondeterministic_output"])
         .doc("1.0.0", "O(1)", "Returns a random key of the database."),
     command("rename", 3, "<key> <newkey>", keys::rename)
-        .is(Group::Generic, &[Flags::WRITE, Flags::MAY_GROW, Flags::KEYSPACE], KeySpec::TWO)
+        .is(Group::Generic, &[Flags::WRITE, Flags::KEYSPACE], KeySpec::TWO)
         .request_policy(RequestPolicy::Rename)
         .key_access(&["RW access delete", "OW update"])
         .doc("1.0.0", "O(N) in the length of the value", "Renames a key. An existing key with \
             the new name is replaced."),
     command("renamenx", 3, "<key> <newkey>", keys::renamenx)
-        .is(Group::Generic, &[Flags::WRITE, Flags::MAY_GROW, Flags::FAST, Flags::KEYSPACE], KeySpec::TWO)
+        .is(Group::Generic, &[Flags::WRITE, Flags::FAST, Flags::KEYSPACE], KeySpec::TWO)
         .request_policy(RequestPolicy::RenameIfFree)
         .key_access(&["RW access delete", "OW insert"])
         .doc("1.0.0", "O(N) in the length of the value", "Renames a key if no key has the new \
@@ -149,7 +149,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .key_access(&["RO"])
         .doc("1.0.0", "O(1)", "Returns the type of the value of a key."),
     command("unlink", -2, "<key> ...", keys::del)
-        .is(Group::Generic, &[Flags::WRITE, Flags::FAST, Flags::KEYSPACE], KeySpec::ALL)
+        .is(Group::Generic, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::FAST, Flags::KEYSPACE], KeySpec::ALL)
         .request_policy(RequestPolicy::Sum)
         .key_access(&["RM delete"])
         .tips(&["request_policy:multi_shard", "response_policy:agg_sum"])

@@ -9,7 +9,7 @@ use crate::command::throttle;
 #[rustfmt::skip]
 pub(super) const ALL: &[CommandSpec] = &[
     command("cl.throttle", -5, "<key> <max-burst> <count-per-period> <period> [ <quantity> ]", throttle::throttle)
-        .is(Group::Limits, &[Flags::WRITE, Flags::FAST], KeySpec::ONE)
+        .is(Group::Limits, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::FAST], KeySpec::ONE)
         .key_access(&["RW access update"])
         .tips(&["nondeterministic_output"])
         .doc("0.1.0", "O(1)", "Takes tokens from the bucket of a rate limit, as redis-cell does. \

@@ -16,20 +16,20 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("6.2.0", "O(1)", "Moves an element from an end of a list to an end of another one \
             and returns it. Waits until there is one."),
     command("blmpop", -5, "<timeout> <numkeys> <key> ... ( LEFT | RIGHT ) [ COUNT <count> ]", blocking::blmpop)
-        .is(Group::List, &[Flags::WRITE, Flags::BLOCKING, Flags::MOVABLEKEYS, Flags::INCREMENTAL], KeySpec::COUNTED_SECOND)
+        .is(Group::List, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::BLOCKING, Flags::MOVABLEKEYS, Flags::INCREMENTAL], KeySpec::COUNTED_SECOND)
         .request_policy(RequestPolicy::Gather)
         .key_access(&["RW access delete"])
         .doc("7.0.0", "O(N + M) in the number of keys given and of elements returned", "Removes \
             and returns elements from an end of the first non-empty list. Waits until there is \
             one."),
     command("blpop", -3, "<key> ... <timeout>", blocking::blpop)
-        .is(Group::List, &[Flags::WRITE, Flags::BLOCKING, Flags::INCREMENTAL], KeySpec::ALL_BUT_LAST)
+        .is(Group::List, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::BLOCKING, Flags::INCREMENTAL], KeySpec::ALL_BUT_LAST)
         .request_policy(RequestPolicy::Gather)
         .key_access(&["RW access delete"])
         .doc("2.0.0", "O(N) in the number of keys given", "Removes and returns the first element \
             of the first non-empty list. Waits until there is one."),
     command("brpop", -3, "<key> ... <timeout>", blocking::brpop)
-        .is(Group::List, &[Flags::WRITE, Flags::BLOCKING, Flags::INCREMENTAL], KeySpec::ALL_BUT_LAST)
+        .is(Group::List, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::BLOCKING, Flags::INCREMENTAL], KeySpec::ALL_BUT_LAST)
         .request_policy(RequestPolicy::Gather)
         .key_access(&["RW access delete"])
         .doc("2.0.0", "O(N) in the number of keys given", "Removes and returns the last element \
@@ -60,13 +60,13 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("6.2.0", "O(1)", "Moves an element from an end of a list to an end of another one \
             and returns it."),
     command("lmpop", -4, "<numkeys> <key> ... ( LEFT | RIGHT ) [ COUNT <count> ]", lists::lmpop)
-        .is(Group::List, &[Flags::WRITE, Flags::MOVABLEKEYS], KeySpec::COUNTED)
+        .is(Group::List, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::MOVABLEKEYS], KeySpec::COUNTED)
         .request_policy(RequestPolicy::Gather)
         .key_access(&["RW access delete"])
         .doc("7.0.0", "O(N + M) in the number of keys given and of elements returned", "Removes \
             and returns elements from an end of the first non-empty list."),
     command("lpop", -2, "<key> [ <count> ]", lists::lpop)
-        .is(Group::List, &[Flags::WRITE, Flags::FAST], KeySpec::ONE)
+        .is(Group::List, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::FAST], KeySpec::ONE)
         .key_access(&["RW access delete"])
         .doc("1.0.0", "O(N) in the number of elements returned", "Removes and returns the first \
             elements."),
@@ -91,7 +91,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("1.0.0", "O(log N + M) in the number of elements and of those returned", "Returns \
             the elements between two indexes."),
     command("lrem", 4, "<key> <count> <element>", lists::lrem)
-        .is(Group::List, &[Flags::WRITE], KeySpec::ONE)
+        .is(Group::List, &[Flags::WRITE, Flags::ALLOW_FULL], KeySpec::ONE)
         .key_access(&["RW delete"])
         .doc("1.0.0", "O(N) in the number of elements", "Removes elements with this value. A \
             negative count starts at the end."),
@@ -100,12 +100,12 @@ pub(super) const ALL: &[CommandSpec] = &[
         .key_access(&["RW update"])
         .doc("1.0.0", "O(log N)", "Replaces the element at an index."),
     command("ltrim", 4, "<key> <start> <stop>", lists::ltrim)
-        .is(Group::List, &[Flags::WRITE], KeySpec::ONE)
+        .is(Group::List, &[Flags::WRITE, Flags::ALLOW_FULL], KeySpec::ONE)
         .key_access(&["RW delete"])
         .doc("1.0.0", "O(N) in the number of elements removed", "Keeps the elements between two \
             indexes and removes the others."),
     command("rpop", -2, "<key> [ <count> ]", lists::rpop)
-        .is(Group::List, &[Flags::WRITE, Flags::FAST], KeySpec::ONE)
+        .is(Group::List, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::FAST], KeySpec::ONE)
         .key_access(&["RW access delete"])
         .doc("1.0.0", "O(N) in the number of elements returned", "Removes and returns the last \
             elements."),

@@ -70,7 +70,7 @@ const fn read(name: &'static str, handler: Handler) -> CommandSpec {
 }
 
 const fn write(name: &'static str, handler: Handler) -> CommandSpec {
-    entry(name, handler, &[Flags::WRITE, Flags::FAST], KeySpec::ONE)
+    entry(name, handler, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::FAST], KeySpec::ONE)
         .key_access(&["RW access update"])
 }
 
@@ -94,7 +94,7 @@ pub(super) const ALL: &[CommandSpec] = &[
     entry(
         "memcached|flush",
         server::flush,
-        &[Flags::WRITE, Flags::KEYSPACE, Flags::DANGEROUS],
+        &[Flags::WRITE, Flags::ALLOW_FULL, Flags::KEYSPACE, Flags::DANGEROUS],
         KeySpec::NONE,
     )
     .request_policy(RequestPolicy::AllShards(ResponsePolicy::Done)),

@@ -65,7 +65,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .is(Group::Scripting, &[Flags::CONTAINER], KeySpec::NONE)
         .doc("7.0.0", "as the subcommand", "Manages libraries of functions."),
     command("function|delete", 3, "<library-name>", functions::delete)
-        .is(Group::Scripting, &[Flags::WRITE, Flags::NOSCRIPT], KeySpec::NONE)
+        .is(Group::Scripting, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::NOSCRIPT], KeySpec::NONE)
         .forward(ProxyRoute::All(Combine::First), RelayRoute::Primary)
         .request_policy(CATALOG)
         .tips(ALL_SHARDS)
@@ -75,7 +75,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .forward(ProxyRoute::AnyPrimary, RelayRoute::Primary)
         .doc("7.0.0", "O(N) in the length of the code", "Serializes all libraries."),
     command("function|flush", -2, "[ ASYNC | SYNC ]", functions::flush)
-        .is(Group::Scripting, &[Flags::WRITE, Flags::NOSCRIPT], KeySpec::NONE)
+        .is(Group::Scripting, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::NOSCRIPT], KeySpec::NONE)
         .forward(ProxyRoute::All(Combine::First), RelayRoute::Primary)
         .request_policy(CATALOG)
         .tips(ALL_SHARDS)

@@ -140,14 +140,14 @@ pub(super) const ALL: &[CommandSpec] = &[
         .forward(ProxyRoute::Unsupported, RelayRoute::Opaque)
         .doc("6.2.0", "O(1)", "Makes the primary hand over to an in-sync replica, without losing a write."),
     command("flushall", -1, "[ ASYNC | SYNC ]", keys::flushall)
-        .is(Group::Server, &[Flags::WRITE, Flags::DANGEROUS, Flags::KEYSPACE], KeySpec::NONE)
+        .is(Group::Server, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::DANGEROUS, Flags::KEYSPACE], KeySpec::NONE)
         .forward(ProxyRoute::All(Combine::First), RelayRoute::Primary)
         .request_policy(RequestPolicy::AllShards(ResponsePolicy::Done))
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
         .doc("1.0.0", "O(1)", "Deletes all keys of all databases. The memory is released in the \
             background."),
     command("flushdb", -1, "[ ASYNC | SYNC ]", keys::flushdb)
-        .is(Group::Server, &[Flags::WRITE, Flags::DANGEROUS, Flags::KEYSPACE], KeySpec::NONE)
+        .is(Group::Server, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::DANGEROUS, Flags::KEYSPACE], KeySpec::NONE)
         .forward(ProxyRoute::All(Combine::First), RelayRoute::Primary)
         .request_policy(RequestPolicy::AllShards(ResponsePolicy::Done))
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
@@ -318,7 +318,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
         .doc("2.2.12", "O(N) in the number of entries", "Removes all slow commands from the log."),
     command("swapdb", 3, "<index1> <index2>", keys::swapdb)
-        .is(Group::Server, &[Flags::WRITE, Flags::FAST, Flags::DANGEROUS, Flags::KEYSPACE], KeySpec::NONE)
+        .is(Group::Server, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::FAST, Flags::DANGEROUS, Flags::KEYSPACE], KeySpec::NONE)
         .forward(ProxyRoute::Unsupported, RelayRoute::Primary)
         .request_policy(RequestPolicy::AllShards(ResponsePolicy::Done))
         .doc("4.0.0", "O(1), and O(N) in the number of keys watched", "Swaps two databases."),

@@ -59,12 +59,12 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("6.2.0", "O(N) in the number of members given", "Tests for several members whether \
             a set has them."),
     command("smove", 4, "<source> <destination> <member>", sets::smove)
-        .is(Group::Set, &[Flags::WRITE, Flags::MAY_GROW, Flags::FAST], KeySpec::TWO)
+        .is(Group::Set, &[Flags::WRITE, Flags::FAST], KeySpec::TWO)
         .request_policy(RequestPolicy::Gather)
         .key_access(&["RW access delete", "RW insert"])
         .doc("1.0.0", "O(1)", "Moves a member from one set to another."),
     command("spop", -2, "<key> [ <count> ]", sets::spop)
-        .is(Group::Set, &[Flags::WRITE, Flags::FAST], KeySpec::ONE)
+        .is(Group::Set, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::FAST], KeySpec::ONE)
         .key_access(&["RW access delete"])
         .tips(&["nondeterministic_output"])
         .doc("1.0.0", "O(N log M) in the number of members returned and in the set", "Removes \
@@ -76,7 +76,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("1.0.0", "O(N log M) in the number of members returned and in the set", "Returns \
             random members. With a negative count, a member can occur several times."),
     command("srem", -3, "<key> <member> ...", sets::srem)
-        .is(Group::Set, &[Flags::WRITE, Flags::FAST], KeySpec::ONE)
+        .is(Group::Set, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::FAST], KeySpec::ONE)
         .key_access(&["RW delete"])
         .doc("1.0.0", "O(N) in the number of members given", "Removes members. The key \
             disappears with its last member."),

@@ -10,20 +10,20 @@ use crate::command::types::{blocking, score_ranges, sorted_combine, sorted_sets}
 #[rustfmt::skip]
 pub(super) const ALL: &[CommandSpec] = &[
     command("bzmpop", -5, "<timeout> <numkeys> <key> ... ( MIN | MAX ) [ COUNT <count> ]", blocking::bzmpop)
-        .is(Group::SortedSet, &[Flags::WRITE, Flags::BLOCKING, Flags::MOVABLEKEYS, Flags::INCREMENTAL], KeySpec::COUNTED_SECOND)
+        .is(Group::SortedSet, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::BLOCKING, Flags::MOVABLEKEYS, Flags::INCREMENTAL], KeySpec::COUNTED_SECOND)
         .request_policy(RequestPolicy::Gather)
         .key_access(&["RW access delete"])
         .doc("7.0.0", "O(K + M log N) in the number of keys given, of members returned and of all", "Removes \
             and returns the members with the lowest or highest scores of the first non-empty \
             sorted set. Waits until there is one."),
     command("bzpopmax", -3, "<key> ... <timeout>", blocking::bzpopmax)
-        .is(Group::SortedSet, &[Flags::WRITE, Flags::FAST, Flags::BLOCKING, Flags::INCREMENTAL], KeySpec::ALL_BUT_LAST)
+        .is(Group::SortedSet, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::FAST, Flags::BLOCKING, Flags::INCREMENTAL], KeySpec::ALL_BUT_LAST)
         .request_policy(RequestPolicy::Gather)
         .key_access(&["RW access delete"])
         .doc("5.0.0", "O(log N) in the number of members", "Removes and returns the member with \
             the highest score of the first non-empty sorted set. Waits until there is one."),
     command("bzpopmin", -3, "<key> ... <timeout>", blocking::bzpopmin)
-        .is(Group::SortedSet, &[Flags::WRITE, Flags::FAST, Flags::BLOCKING, Flags::INCREMENTAL], KeySpec::ALL_BUT_LAST)
+        .is(Group::SortedSet, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::FAST, Flags::BLOCKING, Flags::INCREMENTAL], KeySpec::ALL_BUT_LAST)
         .request_policy(RequestPolicy::Gather)
         .key_access(&["RW access delete"])
         .doc("5.0.0", "O(log N) in the number of members", "Removes and returns the member with \
@@ -77,7 +77,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("2.8.9", "O(log N)", "Counts the members in an alphabetical range. All must have \
             the same score."),
     command("zmpop", -4, "<numkeys> <key> ... ( MIN | MAX ) [ COUNT <count> ]", sorted_sets::zmpop)
-        .is(Group::SortedSet, &[Flags::WRITE, Flags::MOVABLEKEYS], KeySpec::COUNTED)
+        .is(Group::SortedSet, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::MOVABLEKEYS], KeySpec::COUNTED)
         .request_policy(RequestPolicy::Gather)
         .key_access(&["RW access delete"])
         .doc("7.0.0", "O(K + M log N) in the number of keys given, of members returned and of all", "Removes \
@@ -88,12 +88,12 @@ pub(super) const ALL: &[CommandSpec] = &[
         .key_access(&["RO access"])
         .doc("6.2.0", "O(N) in the number of members given", "Returns the scores of several members."),
     command("zpopmax", -2, "<key> [ <count> ]", sorted_sets::zpopmax)
-        .is(Group::SortedSet, &[Flags::WRITE, Flags::FAST], KeySpec::ONE)
+        .is(Group::SortedSet, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::FAST], KeySpec::ONE)
         .key_access(&["RW access delete"])
         .doc("5.0.0", "O(M log N) in the number of members returned and of all", "Removes and \
             returns the members with the highest scores."),
     command("zpopmin", -2, "<key> [ <count> ]", sorted_sets::zpopmin)
-        .is(Group::SortedSet, &[Flags::WRITE, Flags::FAST], KeySpec::ONE)
+        .is(Group::SortedSet, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::FAST], KeySpec::ONE)
         .key_access(&["RW access delete"])
         .doc("5.0.0", "O(M log N) in the number of members returned and of all", "Removes and \
             returns the members with the lowest scores."),
@@ -127,22 +127,22 @@ pub(super) const ALL: &[CommandSpec] = &[
         .key_access(&["RO access"])
         .doc("2.0.0", "O(log N)", "Returns the rank of a member, counted from the lowest score."),
     command("zrem", -3, "<key> <member> ...", sorted_sets::zrem)
-        .is(Group::SortedSet, &[Flags::WRITE, Flags::FAST], KeySpec::ONE)
+        .is(Group::SortedSet, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::FAST], KeySpec::ONE)
         .key_access(&["RW delete"])
         .doc("1.2.0", "O(M log N) in the number of members given and of all", "Removes members. \
             The key disappears with its last member."),
     command("zremrangebylex", 4, "<key> <min> <max>", score_ranges::zremrangebylex)
-        .is(Group::SortedSet, &[Flags::WRITE], KeySpec::ONE)
+        .is(Group::SortedSet, &[Flags::WRITE, Flags::ALLOW_FULL], KeySpec::ONE)
         .key_access(&["RW delete"])
         .doc("2.8.9", "O(log N + M) in the number of members and of those removed", "Removes the \
             members in an alphabetical range. All must have the same score."),
     command("zremrangebyrank", 4, "<key> <start> <stop>", score_ranges::zremrangebyrank)
-        .is(Group::SortedSet, &[Flags::WRITE], KeySpec::ONE)
+        .is(Group::SortedSet, &[Flags::WRITE, Flags::ALLOW_FULL], KeySpec::ONE)
         .key_access(&["RW delete"])
         .doc("2.0.0", "O(log N + M) in the number of members and of those removed", "Removes the \
             members in a range of ranks."),
     command("zremrangebyscore", 4, "<key> <min> <max>", score_ranges::zremrangebyscore)
-        .is(Group::SortedSet, &[Flags::WRITE], KeySpec::ONE)
+        .is(Group::SortedSet, &[Flags::WRITE, Flags::ALLOW_FULL], KeySpec::ONE)
         .key_access(&["RW delete"])
         .doc("1.2.0", "O(log N + M) in the number of members and of those removed", "Removes the \
             members in a range of scores."),

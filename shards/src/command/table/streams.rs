@@ -12,11 +12,11 @@ use crate::command::types::streams::{deletion, entries, groups, idempotent, info
 #[rustfmt::skip]
 pub(super) const ALL: &[CommandSpec] = &[
     command("xack", -4, "<key> <group> <id> ...", pending::xack)
-        .is(Group::Stream, &[Flags::WRITE, Flags::FAST], KeySpec::ONE)
+        .is(Group::Stream, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::FAST], KeySpec::ONE)
         .key_access(&["RW update"])
         .doc("5.0.0", "O(log N) for each ID", "Removes entries from the pending entries of a group."),
     command("xackdel", -6, "<key> <group> [ KEEPREF | DELREF | ACKED ] IDS <numids> <id> ...", deletion::xackdel)
-        .is(Group::Stream, &[Flags::WRITE, Flags::FAST], KeySpec::ONE)
+        .is(Group::Stream, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::FAST], KeySpec::ONE)
         .key_access(&["RW update delete"])
         .doc("8.2.0", "O(log N) for each ID and group", "Acknowledges pending entries of a group, and deletes them."),
     command("xadd", -5, "<key> [ NOMKSTREAM ] [ KEEPREF | DELREF | ACKED ] [ IDMPAUTO <producer-id> | IDMP <producer-id> <idempotent-id> ] [ ( MAXLEN | MINID ) [ = | ~ ] <threshold> [ LIMIT <count> ] ] ( * | <id> ) ( <field> <value> ) ...", entries::xadd)
@@ -24,7 +24,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .key_access(&["RW update"])
         .doc("5.0.0", "O(1), plus the trimmed entries", "Appends an entry and returns its ID."),
     command("xautoclaim", -6, "<key> <group> <consumer> <min-idle-time> <start> [ COUNT <count> ] [ JUSTID ]", pending::xautoclaim)
-        .is(Group::Stream, &[Flags::WRITE, Flags::MAY_GROW, Flags::FAST], KeySpec::ONE)
+        .is(Group::Stream, &[Flags::WRITE, Flags::FAST], KeySpec::ONE)
         .key_access(&["RW access delete"])
         .doc("6.2.0", "O(N) in the number of entries examined", "Transfers idle pending entries to a consumer, and returns a cursor."),
     command("xcfgset", -2, "<key> [ IDMP-DURATION <seconds> ] [ IDMP-MAXSIZE <count> ]", idempotent::xcfgset)
@@ -32,15 +32,15 @@ pub(super) const ALL: &[CommandSpec] = &[
         .key_access(&["RW update"])
         .doc("8.6.0", "O(1)", "Sets how long and how many messages of each idempotent producer are remembered."),
     command("xclaim", -6, "<key> <group> <consumer> <min-idle-time> <id> ... [ IDLE <ms> ] [ TIME <unix-time-milliseconds> ] [ RETRYCOUNT <count> ] [ FORCE ] [ JUSTID ] [ LASTID <lastid> ]", pending::xclaim)
-        .is(Group::Stream, &[Flags::WRITE, Flags::MAY_GROW, Flags::FAST], KeySpec::ONE)
+        .is(Group::Stream, &[Flags::WRITE, Flags::FAST], KeySpec::ONE)
         .key_access(&["RW access update"])
         .doc("5.0.0", "O(log N) for each ID", "Transfers pending entries to a consumer."),
     command("xdel", -3, "<key> <id> ...", entries::xdel)
-        .is(Group::Stream, &[Flags::WRITE, Flags::FAST], KeySpec::ONE)
+        .is(Group::Stream, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::FAST], KeySpec::ONE)
         .key_access(&["RW delete"])
         .doc("5.0.0", "O(log N) for each ID", "Removes entries."),
     command("xdelex", -5, "<key> [ KEEPREF | DELREF | ACKED ] IDS <numids> <id> ...", deletion::xdelex)
-        .is(Group::Stream, &[Flags::WRITE, Flags::FAST], KeySpec::ONE)
+        .is(Group::Stream, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::FAST], KeySpec::ONE)
         .key_access(&["RW delete"])
         .doc("8.2.0", "O(log N) for each ID and group", "Deletes entries, with a rule for the groups that still need them."),
     command("xgroup", -2, "", introspect::help)
@@ -55,11 +55,11 @@ pub(super) const ALL: &[CommandSpec] = &[
         .key_access(&["RW insert"])
         .doc("6.2.0", "O(1)", "Creates a consumer."),
     command("xgroup|delconsumer", 5, "<key> <group> <consumer>", groups::delete_consumer)
-        .is(Group::Stream, &[Flags::WRITE], SECOND_KEY)
+        .is(Group::Stream, &[Flags::WRITE, Flags::ALLOW_FULL], SECOND_KEY)
         .key_access(&["RW delete"])
         .doc("5.0.0", "O(N) in the number of entries pending", "Removes a consumer with its pending entries."),
     command("xgroup|destroy", 4, "<key> <group>", groups::destroy)
-        .is(Group::Stream, &[Flags::WRITE], SECOND_KEY)
+        .is(Group::Stream, &[Flags::WRITE, Flags::ALLOW_FULL], SECOND_KEY)
         .key_access(&["RW delete"])
         .doc("5.0.0", "O(N) in the number of entries pending", "Removes a consumer group."),
     command("xgroup|help", 2, "", introspect::help)
@@ -107,7 +107,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .key_access(&["RO access"])
         .doc("5.0.0", "O(N) in the number of entries returned", "Returns the entries after an ID of each stream, or waits for some."),
     command("xreadgroup", -7, "GROUP <group> <consumer> [ COUNT <count> ] [ BLOCK <milliseconds> ] [ CLAIM <min-idle-time> ] [ NOACK ] STREAMS <key> ... <id> ...", read::xread)
-        .is(Group::Stream, &[Flags::WRITE, Flags::BLOCKING, Flags::MOVABLEKEYS], KeySpec::STREAMS)
+        .is(Group::Stream, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::BLOCKING, Flags::MOVABLEKEYS], KeySpec::STREAMS)
         .request_policy(RequestPolicy::Gather)
         .key_access(&["RO access"])
         .doc("5.0.0", "O(N) in the number of entries returned", "Delivers new or pending entries to a consumer, or waits for some."),
@@ -120,7 +120,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .key_access(&["RW update"])
         .doc("5.0.0", "O(1)", "Sets the last ID and the counters of a stream."),
     command("xtrim", -4, "<key> ( MAXLEN | MINID ) [ = | ~ ] <threshold> [ LIMIT <count> ] [ KEEPREF | DELREF | ACKED ]", entries::xtrim)
-        .is(Group::Stream, &[Flags::WRITE], KeySpec::ONE)
+        .is(Group::Stream, &[Flags::WRITE, Flags::ALLOW_FULL], KeySpec::ONE)
         .key_access(&["RW delete"])
         .doc("5.0.0", "O(N) in the number of entries removed", "Removes the oldest entries."),
 ];

@@ -38,11 +38,11 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("1.0.0", "O(1)", "Decrements the integer value of a key by a number. A missing key \
             counts as 0."),
     command("delex", -2, "<key> [ IFEQ <value> | IFNE <value> | IFDEQ <digest> | IFDNE <digest> ]", comparison::delex)
-        .is(Group::String, &[Flags::WRITE, Flags::FAST], KeySpec::ONE)
+        .is(Group::String, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::FAST], KeySpec::ONE)
         .key_access(&["RW delete"])
         .doc("8.4.0", "O(N) in the length of the value", "Deletes a key if its value or digest meets a condition."),
     command("delifeq", 3, "<key> <value>", strings::delifeq)
-        .is(Group::String, &[Flags::WRITE, Flags::FAST], KeySpec::ONE)
+        .is(Group::String, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::FAST], KeySpec::ONE)
         .key_access(&["RM delete"])
         .doc("9.0.0", "O(N) in the length of the value", "Deletes a key if it has this value."),
     command("digest", 2, "<key>", comparison::digest)
@@ -54,11 +54,11 @@ pub(super) const ALL: &[CommandSpec] = &[
         .key_access(&["RO access"])
         .doc("1.0.0", "O(1)", "Returns the value of a key."),
     command("getdel", 2, "<key>", strings::getdel)
-        .is(Group::String, &[Flags::WRITE, Flags::FAST], KeySpec::ONE)
+        .is(Group::String, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::FAST], KeySpec::ONE)
         .key_access(&["RW access delete"])
         .doc("6.2.0", "O(1)", "Returns the value of a key and deletes the key."),
     command("getex", -2, "<key> [ EX <seconds> | PX <milliseconds> | EXAT <unix-time-seconds> | PXAT <unix-time-milliseconds> | PERSIST ]", strings::getex)
-        .is(Group::String, &[Flags::WRITE, Flags::MAY_GROW, Flags::FAST, Flags::SETS_TTL], KeySpec::ONE)
+        .is(Group::String, &[Flags::WRITE, Flags::FAST, Flags::SETS_TTL], KeySpec::ONE)
         .key_access(&["RW access update"])
         .doc("6.2.0", "O(1)", "Returns the value of a key and sets or removes its expiry time."),
     command("getrange", 4, "<key> <start> <end>", strings::getrange)

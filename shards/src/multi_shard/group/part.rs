@@ -25,8 +25,8 @@ use super::request_buffer::{
     Head, Request, RequestBuffer, RequestKind, Requester, Requests, SpanDecoder,
 };
 use crate::command::{
-    Args, CommandSpec, Flags, NodeApi, RequestPolicy, Shard, Span, dispatch, execute_read,
-    read_piece, resolve, run_piece,
+    Args, CommandError, CommandSpec, Flags, NodeApi, RequestPolicy, Shard, Span, WriteBarrier,
+    dispatch, execute_read, read_piece, resolve, run_piece,
 };
 use crate::ids::{ClientId, ShardId, SlotId};
 use crate::multi_shard::isolation::{MAX_EVICTIONS, WaitTime};
@@ -333,6 +333,7 @@ impl Part {
         let mut hints = [EntryHint::default(); CHUNK];
         let mut stopwatch = Stopwatch::default();
         let mut blobs = Vec::new();
+        let mut barrier = WriteBarrier::default();
         let mut run = ClientRun::new(0, false, 0, &writer);
         let mut next_check = ReplyLimit::first_check(shard);
 
@@ -360,6 +361,7 @@ impl Part {
                 let Requester { connection, db, protocol, no_touch, no_evict, mode } = requester;
                 run = ClientRun::new(connection, no_evict, n, &writer);
                 session.impersonate(ClientId(0), protocol, db, no_touch);
+                barrier = WriteBarrier::default();
                 session.mode = mode;
                 session.stands_for = Some((self.op.shard, connection));
                 writer.out.protocol = protocol;
@@ -398,9 +400,13 @@ impl Part {
                 args = args.with_key(spec.keys.first as u32, at, hints[n % CHUNK]);
             }
 
-            if head.is_piece() {
+            if head.is_piece() && barrier.refuses(spec) {
+                reply.error(CommandError::NO_ROOM.as_bytes());
+            } else if head.is_piece() {
+                let mark = reply.mark();
                 shard.claim_reserved(&self.reservation, spec, &args);
                 run_piece(shard, session, node, spec, &args, now, reply);
+                barrier.note(reply, mark);
             } else if self.replica_position.is_some() {
                 let earlier_entries = shard.effects.slow.len();
                 execute_read(shard, session, node, (spec, &args), now, reply);

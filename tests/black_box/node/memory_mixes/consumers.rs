@@ -37,6 +37,8 @@ pub(super) enum Consumer {
     Subscribers,
     Tasks,
     Snapshots,
+    /// Commands that `maxmemory` allows, although they take memory.
+    Bookkeeping,
     /// Replaces one value again and again, which a full node also accepts.
     Churn,
 }
@@ -98,7 +100,7 @@ impl Consumer {
         let first_phase = match self {
             SmallKeys | LargeValues | Collections | LongElements | Pages => Phase::Filling,
             // They could keep the node from ever filling.
-            Deletions | Replies => Phase::Full,
+            Deletions | Replies | Bookkeeping => Phase::Full,
             _ => Phase::HalfFull,
         };
 
@@ -226,6 +228,20 @@ impl Consumer {
                     .collect()
             }
             Subscribers => vec![request(&["PUBLISH", "news", &text(20_000)]); 50],
+            Bookkeeping => {
+                let line = |_| {
+                    let key = old_key(rng);
+                    let name = format!("{}{}", text(200), rng.draw());
+
+                    words(match number {
+                        0 => format!("RENAME {key} {name}"),
+                        1 => format!("EXPIRE {key} 9999"),
+                        2 => format!("CL.THROTTLE {name} 10 1 3600"),
+                        _ => format!("CL.FETCH {name} 60000"),
+                    })
+                };
+                (0..500).map(line).collect()
+            }
             Snapshots => vec![request(&["BGSAVE"])],
             Churn => {
                 let replace =

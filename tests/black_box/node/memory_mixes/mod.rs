@@ -50,6 +50,8 @@ struct Mix {
     /// Whether two replicas join before the load. Otherwise one resyncs after it.
     is_replicated: bool,
     writes_during_resync: bool,
+    /// Whether [`Consumer::Bookkeeping`] runs beside the others.
+    has_bookkeeping: bool,
 }
 
 impl Mix {
@@ -64,6 +66,7 @@ impl Mix {
             consumers: [&FILLERS[..], &CONSUMERS, &CONSUMERS, &CONSUMERS].map(|it| *rng.pick(it)),
             is_replicated: rng.chance(30),
             writes_during_resync: rng.chance(30),
+            has_bookkeeping: rng.chance(30),
         }
     }
 
@@ -232,7 +235,8 @@ fn load(mix: &Mix, container: &Container) -> u64 {
 
     thread::scope(|scope| {
         let stop = StopOnDrop(&target.is_over);
-        for (number, consumer) in mix.consumers.into_iter().enumerate() {
+        let bookkeeping = mix.has_bookkeeping.then_some(Consumer::Bookkeeping);
+        for (number, consumer) in mix.consumers.into_iter().chain(bookkeeping).enumerate() {
             scope.spawn(move || consumer.run(target, Rng::new(mix.seed * 8 + number as u64)));
         }
 
@@ -408,7 +412,14 @@ fn a_full_node_survives_some_mixes_and_restarts() {
     ];
 
     for (seed, consumers) in (1_000_000..).zip(mixes) {
-        let mix = Mix { mebibytes: 128, shards: 1, evicts: false, consumers, ..Mix::new(seed) };
+        let mix = Mix {
+            mebibytes: 128,
+            shards: 1,
+            evicts: false,
+            consumers,
+            has_bookkeeping: false,
+            ..Mix::new(seed)
+        };
 
         isolated(|| {
             let (mut first, _backend) = start(&mix);

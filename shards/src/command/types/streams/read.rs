@@ -293,7 +293,7 @@ pub(crate) fn xread(c: &mut Context<'_>) -> Done {
 
     // A single entry never asks for room, but those that are never acknowledged add up.
     let adds_pending = !request.no_ack && starts.iter().any(|it| matches!(it, Start::Undelivered));
-    if adds_pending && c.shard.memory_ceiling > 0 && base::room::is_exhausted() {
+    if adds_pending && c.shard.is_exhausted() {
         return Err(CommandError::NoRoom);
     }
 
