@@ -36,13 +36,19 @@ pub(super) fn check(
     }
 
     let lacks_memory = match system {
-        // Redis clients can delete keys, so they are refused last of all work.
-        Owner::Resp => {
-            room::with_reserve(room::is_exhausted) && connections(node, system) >= MIN_CONNECTIONS
-        }
+        Owner::Resp => lacks_memory_for_redis_clients(connections(node, system)),
         _ => !room::has(Need::Connection, 0),
     };
     lacks_memory.then_some(Shortage::Memory)
+}
+
+/// Redis clients can delete keys, so they are refused last: when the reserve has no room for a short
+/// request from each.
+fn lacks_memory_for_redis_clients(clients: u64) -> bool {
+    const REQUEST_BYTES: usize = 2 << 10;
+
+    clients >= MIN_CONNECTIONS
+        && room::with_reserve(|| room::left(Need::Relay)) < clients as usize * REQUEST_BYTES
 }
 
 #[cold]
@@ -130,7 +136,7 @@ mod tests {
         (0..500).for_each(|_| _ = node[0].clients.of(Owner::Resp).admit(999));
 
         let shortage = || check(&node, Owner::Resp, Supply::Ample, true);
-        assert_eq!(room::with_source(with_free::<3>, shortage), None);
-        assert_eq!(room::with_source(with_free::<2>, shortage), Some(Shortage::Memory));
+        assert_eq!(room::with_source(with_free::<4>, shortage), None);
+        assert_eq!(room::with_source(with_free::<3>, shortage), Some(Shortage::Memory));
     }
 }

@@ -135,6 +135,8 @@ pub(crate) struct RespServer {
     /// Connections that are paused because they wrote while the journal's disk writes or eviction
     /// were lagging.
     awaiting_journal: Vec<ConnKey>,
+    /// Paused clients whose queued requests have no room. They end after the current batch.
+    overfull: Vec<ConnKey>,
     /// Connections with a long command that runs in steps over several event loop iterations.
     long: VecDeque<ConnKey>,
     export_queue: ExportQueue,
@@ -290,6 +292,7 @@ impl RespServer {
             dirty: SendList::default(),
             waiting: Vec::new(),
             awaiting_journal: Vec::new(),
+            overfull: Vec::new(),
             long: VecDeque::new(),
             export_queue: ExportQueue::default(),
             pool: Pool::new(MAX_RETAINED_BUFFER_BYTES),

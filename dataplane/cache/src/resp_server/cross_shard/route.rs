@@ -17,7 +17,7 @@ use shards::command::{
 use shards::ids::{DbId, ShardId};
 use shards::multi_shard::{Destination, MultiShardOp, OpStart, ScriptContext, Step};
 use shards::reply_queue::Seq;
-use shards::room::Reservation;
+use shards::room::{self, Reservation};
 use shards::session::{ReplyMode, Session};
 use shards::time::Now;
 use store::KeyHash;
@@ -71,6 +71,16 @@ pub(in crate::resp_server) struct Request<'a> {
 }
 
 impl Request<'_> {
+    /// Whether the node has room for the copy of a request that waits for the end of a pause. A long one
+    /// has asked already.
+    #[cold]
+    fn has_room_to_wait(&self) -> bool {
+        let bytes: usize = self.args.from(0).map(<[u8]>::len).sum();
+        let bytes = (2 * size_of::<QueuedRequest>() + bytes).min(room::STEP_BYTES);
+
+        room::with_reserve(|| room::take(bytes))
+    }
+
     fn queued(&self) -> QueuedRequest {
         QueuedRequest::Request { spec: self.spec, args: self.args.to_owned(), first: self.first }
     }
@@ -109,6 +119,9 @@ impl RespServer {
         let first = (entry.key != 0).then_some(entry.at);
         let request = Request { spec: entry.spec, args, first };
         if conn.is_blocked() {
+            if conn.postponed && !request.has_room_to_wait() {
+                self.overfull.push(conn.key);
+            }
             conn.queued.push_back(request.queued());
             return Routed::Queued;
         }

@@ -82,6 +82,10 @@ impl RespServer {
         self.stats.batches.add(1);
         batch.clear();
         self.spare_batch = Some(std::mem::replace(&mut self.batch, batch));
+
+        while let Some(key) = self.overfull.pop() {
+            self.drop_input(cx, key);
+        }
         self.advance(cx);
     }
 

@@ -197,7 +197,7 @@ impl Input {
     pub(in crate::resp_server) fn has_room_for(&self, len: usize) -> bool {
         match &self.large {
             Some(large) => room::take(large.missing),
-            None if self.unread.len() < room::STEP_BYTES => room::with_reserve(|| room::take(len)),
+            None if self.unread.len() < room::STEP_BYTES => true,
             // The spans of short arguments take more than their text.
             None => {
                 let bytes = 3 * len + store::pace::growth_copy(&self.unread, len);

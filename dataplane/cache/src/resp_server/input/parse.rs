@@ -171,8 +171,13 @@ impl RequestParser<'_> {
             Ok(Step::More) => {
                 if input.parser.is_discarding() {
                     conn.consumed = input.parser.position();
+                    return false;
                 }
-                return false;
+
+                // A longer request asks as its bytes arrive.
+                let kept = bytes.len() - start;
+                let has_room = kept >= room::STEP_BYTES || room::with_reserve(|| room::take(kept));
+                return !has_room && self.batch.discard_request(conn);
             }
             Err(fault) => self.batch.put_fault(conn, Fault::Protocol(fault), origin),
         }

@@ -11,6 +11,7 @@ use shards::room;
 use super::backlog::{Backlog, UNREAD_CREDIT};
 use super::parse::{Parsed, RequestParser};
 use crate::resp_server::RespServer;
+use crate::resp_server::client_budget::MIN_EVICTED_BYTES;
 use crate::resp_server::conn::{Gate, Reason};
 use crate::resp_server::execute::batch::{self, Fault, Source};
 use crate::shard::Context;
@@ -146,14 +147,22 @@ impl RespServer {
         let Some(conn) = conn else { return Ok(()) };
 
         let (bytes, input) = (cx.driver.bytes(recv_buffer), &conn.input);
-        let is_full =
-            !conn.is_open() && input.large.is_none() && input.unread.len() > UNREAD_CREDIT;
-        if is_full || !input.backlog.is_empty() {
-            if !room::with_reserve(|| room::take(bytes.len())) && !matches!(conn.gate, Gate::Moving)
-            {
-                self.drop_input(cx, key);
-                return Ok(());
-            }
+        let is_waiting = !conn.is_open() && input.large.is_none();
+        let is_backlog =
+            is_waiting && input.unread.len() > UNREAD_CREDIT || !input.backlog.is_empty();
+
+        // Other waits end so soon that backpressure bounds their input.
+        let is_paused = is_waiting && conn.postponed;
+        let may_drop = (is_paused || is_backlog)
+            && input.buffered() + bytes.len() >= MIN_EVICTED_BYTES
+            && !matches!(conn.gate, Gate::Moving);
+        if may_drop && !room::with_reserve(|| room::take(bytes.len())) {
+            self.run_batch(cx);
+            self.drop_input(cx, key);
+            return Ok(());
+        }
+
+        if is_backlog {
             if conn.input.backlog.push(bytes) {
                 conn.stall.last_progress = cx.now.mono;
             }
@@ -170,10 +179,13 @@ impl RespServer {
     }
 
     /// Ends a client whose waiting input has no room. It still gets the replies of all commands that
-    /// have started, and no other one runs.
+    /// have started, and no other one runs. The batch must be empty.
     #[cold]
-    fn drop_input<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
-        self.run_batch(cx);
+    pub(in crate::resp_server) fn drop_input<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+    ) {
         self.drain_client(cx, key, Reason::Evicted);
 
         if let Some(conn) = self.conns.get(key) {
