@@ -85,7 +85,8 @@ fn a_paused_client_whose_input_does_not_fit_gets_the_replies_of_its_writes() {
         let mut scene = Scene::new(shards);
         let operator = scene.connect();
         let client = scene.connect();
-        assert_eq!(scene.ask(operator, &set("long", 2 * WINDOW_BYTES)), "+OK\r\n");
+        let long_value = format!("SETRANGE long {} v\r\n", 2 * WINDOW_BYTES);
+        assert!(scene.ask(operator, &long_value).starts_with(':'));
 
         // The reply of the write waits behind one that the client has not read.
         scene.send(client, "GET long\r\nINCR n\r\nCLIENT PAUSE 100000 WRITE\r\nINCR n\r\n");

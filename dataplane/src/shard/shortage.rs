@@ -45,7 +45,7 @@ pub(super) fn check(
 /// Redis clients can delete keys, so they are refused last: when the reserve has no room for a short
 /// request from each.
 fn lacks_memory_for_redis_clients(clients: u64) -> bool {
-    const REQUEST_BYTES: usize = 2 << 10;
+    const REQUEST_BYTES: usize = 1 << 10;
 
     clients >= MIN_CONNECTIONS
         && room::with_reserve(|| room::left(Need::Relay)) < clients as usize * REQUEST_BYTES

@@ -17,7 +17,7 @@ use shards::command::{
 use shards::ids::{DbId, ShardId};
 use shards::multi_shard::{Destination, MultiShardOp, OpStart, ScriptContext, Step};
 use shards::reply_queue::Seq;
-use shards::room::{self, Reservation};
+use shards::room::Reservation;
 use shards::session::{ReplyMode, Session};
 use shards::time::Now;
 use store::KeyHash;
@@ -35,6 +35,7 @@ use crate::resp_server::conn::{Conn, Gate, Place};
 use crate::resp_server::execute::batch::{Batch, BatchEntry};
 use crate::resp_server::execute::node_view::{NodeView, traffic};
 use crate::resp_server::execute::pause::waits_for_pause;
+use crate::resp_server::input::backlog::lacks_room_for_paused_input;
 use crate::resp_server::migration::Migrations;
 use crate::resp_server::replica::queue::QueuedRead;
 use crate::shard::links::Mesh;
@@ -71,16 +72,6 @@ pub(in crate::resp_server) struct Request<'a> {
 }
 
 impl Request<'_> {
-    /// Whether the node has room for the copy of a request that waits for the end of a pause. A long one
-    /// has asked already.
-    #[cold]
-    fn has_room_to_wait(&self) -> bool {
-        let bytes: usize = self.args.from(0).map(<[u8]>::len).sum();
-        let bytes = (2 * size_of::<QueuedRequest>() + bytes).min(room::STEP_BYTES);
-
-        room::with_reserve(|| room::take(bytes))
-    }
-
     fn queued(&self) -> QueuedRequest {
         QueuedRequest::Request { spec: self.spec, args: self.args.to_owned(), first: self.first }
     }
@@ -119,7 +110,7 @@ impl RespServer {
         let first = (entry.key != 0).then_some(entry.at);
         let request = Request { spec: entry.spec, args, first };
         if conn.is_blocked() {
-            if conn.postponed && !request.has_room_to_wait() {
+            if conn.postponed && lacks_room_for_paused_input() {
                 self.overfull.push(conn.key);
             }
             conn.queued.push_back(request.queued());

@@ -23,6 +23,13 @@ use crate::shard::Context;
 pub(in crate::resp_server) const UNREAD_CREDIT: usize = 64 << 10;
 const CHUNK_BYTES: usize = 64 << 10;
 
+/// Whether clients that a pause holds may add no further input. That is so as soon as writes lack room,
+/// since one poll can bring megabytes of input, which are then copied.
+#[cold]
+pub(in crate::resp_server) fn lacks_room_for_paused_input() -> bool {
+    shards::room::current().is_some_and(|room| room.above(shards::room::Need::Write) < 0)
+}
+
 /// Received bytes that the parser has not seen. They are kept in chunks, so that executing the first
 /// requests does not move all others.
 #[derive(Default)]

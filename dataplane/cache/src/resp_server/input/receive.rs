@@ -8,10 +8,9 @@ use std::io;
 use driver::{ConnKey, Driver, Event, RecvBuffer};
 use shards::room;
 
-use super::backlog::{Backlog, UNREAD_CREDIT};
+use super::backlog::{Backlog, UNREAD_CREDIT, lacks_room_for_paused_input};
 use super::parse::{Parsed, RequestParser};
 use crate::resp_server::RespServer;
-use crate::resp_server::client_budget::MIN_EVICTED_BYTES;
 use crate::resp_server::conn::{Gate, Reason};
 use crate::resp_server::execute::batch::{self, Fault, Source};
 use crate::shard::Context;
@@ -152,11 +151,11 @@ impl RespServer {
             is_waiting && input.unread.len() > UNREAD_CREDIT || !input.backlog.is_empty();
 
         // Other waits end so soon that backpressure bounds their input.
-        let is_paused = is_waiting && conn.postponed;
-        let may_drop = (is_paused || is_backlog)
-            && input.buffered() + bytes.len() >= MIN_EVICTED_BYTES
-            && !matches!(conn.gate, Gate::Moving);
-        if may_drop && !room::with_reserve(|| room::take(bytes.len())) {
+        let lacks_room = match is_waiting && conn.postponed {
+            true => lacks_room_for_paused_input(),
+            false => is_backlog && !room::with_reserve(|| room::take(bytes.len())),
+        };
+        if lacks_room && !matches!(conn.gate, Gate::Moving) {
             self.run_batch(cx);
             self.drop_input(cx, key);
             return Ok(());
