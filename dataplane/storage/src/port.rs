@@ -448,7 +448,7 @@ impl JournalPort {
     #[inline]
     pub fn is_behind(&self, was_behind: bool) -> bool {
         let limit = if was_behind { MAX_BACKLOG_BYTES / 2 } else { MAX_BACKLOG_BYTES };
-        self.shared.must_pause(limit) || store::snapshot::pauses_writes()
+        self.shared.must_pause(limit)
     }
 
     /// The last journal position assigned on any shard. Once it is durable, so is every change that

@@ -113,7 +113,7 @@ pub struct LocalState {
     pub capacity: Capacity,
     /// What the node's memory has left; `None` while that is ample.
     pub room: Option<crate::NodeRoom>,
-    /// The last batch that this primary has sent to a standby cluster which is following it.
+    /// The last batch that this primary has sent to a standby cluster which keeps up with it.
     pub standby_sent: Option<Offset>,
     /// The memory that the backlog must leave free, for a long message that this standby is receiving.
     pub reserved_bytes: u64,

@@ -385,8 +385,9 @@ impl ScriptRun {
             {
                 return Err(format!("ERR {NO_MEMORY}"));
             }
+            // The reserve of a replica has room for the writes of a smaller script.
             if WRITE_COPIES * self.written_bytes > limits.replica_room
-                && self.written_bytes > crate::reply::small_work_bytes()
+                && self.written_bytes > room::unit()
             {
                 return Err(format!("ERR {NO_MEMORY}"));
             }

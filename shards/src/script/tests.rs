@@ -301,7 +301,12 @@ fn lua_states_of_a_peak_are_kept_until_they_time_out() {
 }
 
 #[test]
-fn a_large_script_ends_before_its_writes_outgrow_the_replicas() {
+fn only_a_script_that_has_added_a_unit_ends_for_the_room_of_the_replicas() {
+    assert_eq!([8, 0].map(writes_within_replica_room), [41, 20]);
+}
+
+/// How many writes of 100 KB a script makes before it fails.
+fn writes_within_replica_room(mebibytes: usize) -> usize {
     const MIB: usize = 1 << 20;
     let roomy = || {
         let unit = 2 * MIB as u64;
@@ -311,7 +316,7 @@ fn a_large_script_ends_before_its_writes_outgrow_the_replicas() {
     let text = b"for i = 1, 50 do redis.call('rpush', KEYS[1], string.rep('x', 1e5)) end";
     let (script, _) = scripts.learn(text, false).unwrap();
     let args = OwnedArgs::of(&[b"eval", text, b"1", b"key"]);
-    let limits = Limits { replica_room: 4 * MIB, ..LIMITS };
+    let limits = Limits { replica_room: mebibytes * MIB, ..LIMITS };
     let mut run = scripts.begin(script, &args.as_args(), limits, Nanos(0)).unwrap();
 
     let mut writes = 0;
@@ -328,6 +333,6 @@ fn a_large_script_ends_before_its_writes_outgrow_the_replicas() {
         }
     });
 
-    assert_eq!(writes, 20);
     assert!(reply_of(run).contains("not enough memory"));
+    writes
 }

@@ -88,6 +88,11 @@ impl MemoryBudgets {
         self.tasks.is_some()
     }
 
+    /// Whether the node refuses work before its memory ends, which `--memory-limit 0` turns off.
+    pub(crate) fn is_guarded(&self) -> bool {
+        self.flag != Some(0)
+    }
+
     /// The limit of `--memory-limit`, or else that of the cgroup or machine.
     pub(crate) fn process_limit(&self) -> u64 {
         self.flag.filter(|limit| *limit > 0).unwrap_or_else(available_memory)

@@ -341,7 +341,9 @@ impl StoredKeys {
         let always = durability == Durability::Always;
         let wakers: Wakers = (0..partition.shards()).map(|_| OnceLock::new()).collect();
         let (mut homes, ports) = LoadRouter::new(partition, wakes(&wakers));
-        homes.limit_memory(jobs::memory_groups());
+        if super::budgets::MemoryBudgets::of_process().is_guarded() {
+            homes.limit_memory(jobs::memory_groups());
+        }
 
         let attached: Arc<AtomicU16> = Arc::default();
         let (snapshots, snapshot_ports) = Snapshots::new(partition.shards());

@@ -11,10 +11,11 @@ use super::links::Links;
 
 /// Size up to which the node's reserve has room for a message and its copy.
 const SHORT_BYTES: usize = 512 << 10;
-/// How long a replica rejects the same message before it gives up its copy of the keys.
+/// How long a replica that is not in sync rejects the same message before it gives up its copy.
 const REJECTION_TIMEOUT: Nanos = millis(2_000);
-/// The same if other processes hold much of the missing memory. Their peaks should cost no copy.
-const FOREIGN_TIMEOUT: Nanos = millis(30_000);
+/// The same if the set cannot spare the copy, or other processes hold much of the missing memory. No
+/// peak should cost it, but the message must not block the writes behind it for good.
+const LAST_RESORT_TIMEOUT: Nanos = millis(30_000);
 
 #[derive(Debug, Default)]
 pub(super) struct LongMessages {
@@ -50,7 +51,10 @@ impl LongMessages {
         links.reject_incoming(sender);
         let progress = replicator.progress();
         let is_foreign = foreign_bytes >= bytes as u64 / 2;
-        let timeout = if is_foreign { FOREIGN_TIMEOUT } else { REJECTION_TIMEOUT };
+
+        // The primary removes a replica that makes no progress, unless the set needs it.
+        let is_needed = replicator.is_in_sync();
+        let timeout = if is_needed || is_foreign { LAST_RESORT_TIMEOUT } else { REJECTION_TIMEOUT };
 
         match progress.offset {
             // The message may be a PUBLISH, which is not sent again.

@@ -521,7 +521,7 @@ impl Session {
         let confirmed = &node.stores.shared.confirmed_by_replicas;
         confirmed.received.set(in_sync().filter_map(|replica| position(replica.confirmed?)));
         confirmed.durable.set(in_sync().filter_map(|replica| position(replica.durable?)));
-        node.stores.set_gate(gate.lease_until, unconfirmed, gate.is_behind || pauses_writes());
+        node.stores.set_gate(gate.lease_until, unconfirmed, gate.is_behind);
         let lease = GateLease::new(self.replicator.read_lease(), anchor);
         if node.stores.reads.publish(lease, self.replicator.is_in_sync()) {
             node.stores.wake_gated_shards();

@@ -11,6 +11,7 @@ use replication::{ResyncChunk, ShardReplica, ShardReplication};
 use shards::change_table::ReadSet;
 use shards::command::Shard;
 use shards::ids::{ClientId, DbId, SlotId};
+use shards::room::{self, Need};
 use shards::stripes::StripeSet;
 use shards::time::{Nanos, Now};
 use store::Store;
@@ -35,9 +36,10 @@ const FREE_CHUNK_BYTES: usize = 512;
 /// Maximum capacity of the buffer that a scan keeps for its next step.
 const MAX_KEPT_CHUNK_BYTES: usize = 256 << 10;
 
-/// Size of applied batches above which a snapshot that is amid one of their keys starts that key
-/// again, since following the changes takes further copies of them.
-const MAX_FOLLOWED_BYTES: usize = 1 << 20;
+/// Size of applied batches up to which a snapshot follows their changes without asking for room.
+const SHORT_BATCH_BYTES: usize = 1 << 20;
+/// The copies of applied batches that following their changes can take.
+const FOLLOWED_COPIES: usize = 4;
 
 /// How long a scan waits for the room to copy a long element, before it logs that.
 const ROOM_WARNING_DELAY: Nanos = Nanos(10 * Nanos::SECOND.0);
@@ -231,12 +233,14 @@ impl ShardMember {
         let loader = Loader::new(slots.clone());
         let store = &mut shard.store;
         // A snapshot that is amid a large collection must see its changes, which only the recorder shows.
-        let is_long = batches.bytes() > MAX_FOLLOWED_BYTES;
-        let mut idle_recorder = store.recorder.take_if(|it| is_long || !it.is_following());
+        // Without room for that, the snapshot starts the collection again.
+        let lacks_room = batches.bytes() > SHORT_BATCH_BYTES
+            && !room::has(Need::Spare, FOLLOWED_COPIES * batches.bytes());
+        let mut idle_recorder = store.recorder.take_if(|it| lacks_room || !it.is_following());
         let mark = store.recorder.as_mut().map(|recorder| recorder.mark());
         let load = |store: &mut Store| {
             batches.try_for_each(|at, mut records| {
-                if is_long && let Some(recorder) = &mut idle_recorder {
+                if lacks_room && let Some(recorder) = &mut idle_recorder {
                     recorder.note_unrecorded(records);
                 }
                 if let Some((marker, end)) = self.verification.find_marker(records) {

@@ -78,6 +78,10 @@ pub struct LocalKeys {
     pub is_congested: bool,
     /// The free memory that the source's changes may take; `None` if it is ample.
     pub room: Option<u64>,
+    /// The memory that the keys take.
+    pub key_bytes: u64,
+    /// The memory that they may take.
+    pub key_capacity: u64,
     /// Maximum bytes in flight between the clusters.
     pub window: u64,
 }

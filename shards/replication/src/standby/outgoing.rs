@@ -1,7 +1,7 @@
 //! The stream of one session at the source: committed batches, and the chunks of a full resync.
 //!
-//! If the stream falls behind the backlog, it ends. It holds back writers only while the backlog is
-//! smaller than configured, for lack of memory.
+//! If the stream falls behind the backlog, it ends. It holds back writers only for a burst, and only
+//! while the backlog is smaller than configured, for lack of memory.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -261,7 +261,7 @@ impl Pair {
         Some(self.primary.as_ref()?.receiver.as_ref()?.needed_bytes())
     }
 
-    /// The last batch that this source has sent to a standby which is following it.
+    /// The last batch that this source has sent to a standby which keeps up with it.
     pub fn sent(&self, now: Nanos) -> Option<Offset> {
         self.primary.as_ref()?.sender.sent(now)
     }

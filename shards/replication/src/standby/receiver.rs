@@ -25,6 +25,8 @@ const RETRY_DELAY: Nanos = millis(50);
 const BLOCKED_DELAY: Nanos = millis(500);
 /// Delay after a failure to save the keys or to read the stream.
 const ERROR_DELAY: Nanos = millis(10_000);
+/// How long a standby waits for room, before it asks whether a new copy would fit.
+const ROOM_TIMEOUT: Nanos = millis(5_000);
 
 /// What the keys of a standby are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,6 +85,11 @@ pub(super) struct Receiver {
     activity: Activity,
     stream: Option<IncomingStream>,
     max_bytes: u64,
+    /// Since when the next response has not fitted.
+    full_since: Option<Nanos>,
+    /// Whether the standby asks for a full resync, since the deletions that would make room follow
+    /// writes for which it has none.
+    wants_new_copy: bool,
 }
 
 impl Receiver {
@@ -98,6 +105,8 @@ impl Receiver {
             activity: Activity::IdleUntil(now.mono),
             stream: None,
             max_bytes: FIRST_RESPONSE_BYTES,
+            full_since: None,
+            wants_new_copy: false,
         }
     }
 
@@ -166,14 +175,25 @@ impl Receiver {
         if self.contents == CopyState::Unknown {
             self.activity = Activity::ReadingCatalog;
             cx.actions.push(StandbyAction::ReadCatalog);
-        } else if !cx.keys.is_congested && !cx.view.is_behind && self.has_room(cx) {
-            self.pull(cx);
+        } else if !cx.keys.is_congested && !cx.view.is_behind {
+            self.pull_within_room(cx);
         }
     }
 
-    /// Whether the next response fits. A standby cannot refuse a write, so it falls behind instead.
-    fn has_room(&self, cx: &Tick<'_>) -> bool {
-        cx.keys.room.is_none_or(|room| room > self.needed_bytes())
+    /// Pulls if the response fits. A standby cannot refuse a write, so it falls behind instead.
+    fn pull_within_room(&mut self, cx: &mut Tick<'_>) {
+        let now = cx.now.mono;
+        let has_room = cx.keys.room.is_none_or(|room| room > self.needed_bytes());
+        self.full_since = (!has_room).then(|| self.full_since.unwrap_or(now));
+
+        if self.full_since.take_if(|since| now.since(*since) >= ROOM_TIMEOUT).is_some() {
+            self.wants_new_copy = true;
+            self.stream = None;
+            self.lag.end_session();
+        }
+        if has_room || self.wants_new_copy {
+            self.pull(cx);
+        }
     }
 
     /// The further memory that the message which is arriving will take.
@@ -193,11 +213,13 @@ impl Receiver {
             term: self.term,
             session: stream.session,
             received: stream.received,
-            max_bytes: self.max_bytes,
+            // A source of an older release would continue the copy.
+            max_bytes: if self.wants_new_copy { 0 } else { self.max_bytes },
             position,
             source_epoch: self.contents.source_epoch(),
             may_resync: stream.may_resync,
             lag: self.lag.lag(cx.now.mono),
+            capacity: self.wants_new_copy.then_some(cx.keys.key_capacity),
         };
         self.activity = Activity::Pulling(call, cx.now.mono);
         cx.actions.push(StandbyAction::Pull(call, pull.encode()));
@@ -205,7 +227,13 @@ impl Receiver {
 
     fn handle(&mut self, cx: &mut Tick<'_>, response: &[u8], sent: Nanos) {
         let unreadable = |error| (Some(PairProblem::Unreadable(error)), ERROR_DELAY);
-        let (problem, delay) = match Response::decode(response) {
+        let response = Response::decode(response);
+        if matches!(response, Some((Response::Stream(_) | Response::TooLarge, _))) {
+            self.wants_new_copy = false;
+            self.full_since = None;
+        }
+
+        let (problem, delay) = match response {
             Some((Response::Stream(state), bytes)) => match self.store(cx, bytes) {
                 Ok(()) => return self.record_progress(state, sent, cx.now.mono),
                 Err(error) => unreadable(error),
@@ -224,6 +252,7 @@ impl Receiver {
                 return cx.actions.push(StandbyAction::Save(keys));
             }
             Some((Response::LostKeys, _)) => (Some(PairProblem::SourceLostKeys), BLOCKED_DELAY),
+            Some((Response::TooLarge, _)) => (Some(PairProblem::TooLarge), BLOCKED_DELAY),
             Some((Response::OtherTerm, _)) => (Some(PairProblem::NotAccepted), BLOCKED_DELAY),
             None => unreadable(StreamError::Message),
         };
@@ -265,7 +294,11 @@ impl Receiver {
         self.lag.record(source.end, sampled_at.after(return_trip), reached);
         self.drained_for = source.sealed_for.filter(|_| reached == Some(source.end));
         let max_bytes = if elapsed > SLOW_CALL { self.max_bytes / 2 } else { self.max_bytes * 2 };
-        (self.max_bytes, self.problem) = (max_bytes.max(FIRST_RESPONSE_BYTES), None);
+        self.max_bytes = max_bytes.max(FIRST_RESPONSE_BYTES);
+
+        // The start of a message that does not fit ends no shortage.
+        let is_amid_message = self.needed_bytes() > 0;
+        self.problem.take_if(|problem| *problem != PairProblem::TooLarge || !is_amid_message);
         self.pause(Nanos(0), now);
     }
 }

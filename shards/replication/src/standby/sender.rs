@@ -18,6 +18,10 @@ const GATHER_TIME: Nanos = millis(10);
 const UNAVAILABLE_TIMEOUT: Nanos = millis(1_000);
 /// Time without a request after which a source that stops no longer waits for its standby.
 const FOLLOWING_TIMEOUT: Nanos = millis(1_000);
+/// How long after it has last caught up a standby can delay the writers of a source that lacks room.
+const CATCH_UP_TIMEOUT: Nanos = millis(1_000);
+/// Size limit of the response that begins the full resync of a standby without room.
+const RESYNC_START_BYTES: u64 = 256;
 /// Time without a request after which a session and its full resync end.
 const SESSION_TIMEOUT: Nanos = millis(30_000);
 
@@ -37,6 +41,8 @@ pub(super) struct Sender {
     responded_at: Nanos,
     /// The latest request of the paired standby.
     last: Option<Request>,
+    /// When a stream last had all committed batches.
+    caught_up_at: Option<Nanos>,
 }
 
 impl Sender {
@@ -70,9 +76,9 @@ impl Sender {
         })
     }
 
-    /// The last batch in the stream of a standby that is following.
+    /// The last batch in the stream of a standby that keeps up with the writers.
     pub(super) fn sent(&self, now: Nanos) -> Option<Offset> {
-        self.last.filter(|last| now.since(last.arrived) < FOLLOWING_TIMEOUT)?;
+        self.caught_up_at.filter(|at| now.since(*at) < CATCH_UP_TIMEOUT)?;
         Some(self.stream.as_ref()?.sent)
     }
 
@@ -135,8 +141,16 @@ impl Sender {
         if !stream.confirm(pull.received) {
             return Some(Response::UnknownSession.encode());
         }
-        let max_bytes = pull.max_bytes.min(cx.keys.window);
+
+        let max_bytes = pull.capacity.map_or(pull.max_bytes, |_| RESYNC_START_BYTES);
+        let max_bytes = max_bytes.min(cx.keys.window);
         let bytes = stream.fill(view, pull.received, max_bytes);
+
+        // Each full resync begins at the end of the log, however slow the standby is.
+        if stream.sent >= end && (pull.received > 0 || pull.position.is_some()) {
+            self.caught_up_at = Some(cx.now.mono);
+        }
+
         let has_gathered = bytes > 0 && cx.now.mono.since(self.responded_at) >= GATHER_TIME;
         if bytes < max_bytes && !has_gathered && held < IDLE_INTERVAL {
             return None;
@@ -163,10 +177,13 @@ fn begin(cx: &mut Tick<'_>, source: &Pairing, pull: Pull) -> Result<OutgoingStre
 
     match pull.position {
         _ if pull.received > 0 => Err(Response::UnknownSession),
-        Some(at) if log.contains(at) && log.can_resume(at.offset) => {
+        Some(at) if pull.capacity.is_none() && log.contains(at) && log.can_resume(at.offset) => {
             Ok(OutgoingStream::resume(pull.session, at.offset))
         }
         _ if has_lost_keys => Err(Response::LostKeys),
+        _ if pull.capacity.is_some_and(|bytes| bytes < cx.keys.key_bytes) => {
+            Err(Response::TooLarge)
+        }
         _ if pull.may_resync && !cx.view.is_resyncing => {
             Ok(OutgoingStream::resync(pull.session, cx.next_id(), cx.view))
         }

@@ -49,6 +49,12 @@ pub enum PairProblem {
          it again. If a full resync was running, the last complete copy is in before-resync.rdb"
     )]
     SourceLostKeys,
+    /// The standby has stopped for lack of memory.
+    #[error(
+        "has more keys than fit into this standby's memory. Delete keys there or raise the limit here; \
+         the standby then catches up by itself"
+    )]
+    TooLarge,
     /// The keys cannot be saved before a full resync.
     #[error("cannot be copied until this cluster's keys are saved: {0}")]
     CannotSave(String),

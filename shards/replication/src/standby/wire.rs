@@ -48,6 +48,9 @@ pub(super) struct Pull {
     pub(super) may_resync: bool,
     /// The standby's lag, for the status of the source.
     pub(super) lag: Nanos,
+    /// Set if the standby has no room to continue its copy: the memory that it has for a new one.
+    /// Older releases neither send nor read this.
+    pub(super) capacity: Option<u64>,
 }
 
 impl Pull {
@@ -56,7 +59,7 @@ impl Pull {
         let stream = [term.pairing, term.generation, self.session, self.received, self.max_bytes];
         let copy =
             [epoch, offset, self.source_epoch.unwrap_or(0), self.may_resync.into(), self.lag.0];
-        encode_words(&[stream, copy].concat())
+        encode_words(&[&stream, &copy, self.capacity.as_slice()].concat())
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
@@ -70,6 +73,7 @@ impl Pull {
             source_epoch: Some(bytes.u64()?).filter(|epoch| *epoch != 0),
             may_resync: bytes.u64()? != 0,
             lag: Nanos(bytes.u64()?.min(MAX_OFFSET)),
+            capacity: bytes.u64(),
         })
     }
 }
@@ -99,6 +103,8 @@ pub(super) enum Response {
     LostKeys,
     /// The cluster is not the source of the request's term.
     OtherTerm,
+    /// The source's keys exceed the capacity in the request.
+    TooLarge,
 }
 
 impl Response {
@@ -112,6 +118,7 @@ impl Response {
             Self::LostKeys => encode_words(&[3]),
             Self::OtherTerm => encode_words(&[4]),
             Self::Diverged => encode_words(&[5]),
+            Self::TooLarge => encode_words(&[6]),
         }
     }
 
@@ -129,6 +136,7 @@ impl Response {
             3 => Self::LostKeys,
             4 => Self::OtherTerm,
             5 => Self::Diverged,
+            6 => Self::TooLarge,
             _ => return None,
         };
         Some((head, bytes.0))

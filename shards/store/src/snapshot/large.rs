@@ -97,13 +97,21 @@ impl LargeCollectionWriter {
 
     /// Whether the rest is written in one step. Pauses the writers if that is due, but does not fit.
     fn finishes_at_once(&mut self, store: &Store) -> bool {
-        if self.attempts < MAX_ATTEMPTS || self.pause.is_some() {
+        // Commands that do not wait keep restarting the scan, so the others get their turn again.
+        if self.attempts >= 2 * MAX_ATTEMPTS {
+            self.attempts = 0;
+            self.pause = None;
+        }
+        if self.attempts < MAX_ATTEMPTS {
             return false;
         }
 
         // The buffer moves while it grows.
-        let has_room = room::claim(Need::Work, 2 * self.value_bytes(store, self.strings));
-        self.pause = (!has_room).then(WritePause::new);
+        let has_room = self.pause.is_none()
+            && room::claim(Need::Work, 2 * self.value_bytes(store, self.strings));
+        if !has_room {
+            self.pause.get_or_insert_with(|| WritePause).renew();
+        }
         has_room
     }
 

@@ -1,40 +1,56 @@
 //! Holds the node's writers back while a scan cannot finish a large key otherwise.
 //!
 //! A key that changes faster than a scan writes it is normally copied in one step. A node without
-//! room for that copy lets its writers wait instead, as it does for a slow disk.
+//! room for that copy lets the writers that add data wait instead, but only while the scan advances.
 
 #![forbid(unsafe_code)]
 
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// The number of [`WritePause`]s in this process, whose shards share one limit of memory.
-static PAUSES: AtomicUsize = AtomicUsize::new(0);
+use base::time::Nanos;
 
-/// Whether a snapshot or a resync needs clients that write, and a replica's primary, to wait.
+/// How long writers wait for the next step of a scan, whose disk or receiver may have stalled.
+pub(super) const STEP_TIMEOUT: Nanos = Nanos::SECOND;
+
+const NOT_PAUSED: u64 = 0;
+/// A scan has no clock, so [`expire_write_pause`] replaces this by the deadline.
+const RENEWED: u64 = u64::MAX;
+
+/// The end of the pause in this process, whose shards share one limit of memory.
+static DEADLINE: AtomicU64 = AtomicU64::new(NOT_PAUSED);
+
+/// Whether a snapshot or a resync needs clients that add data, and a replica's primary, to wait.
 #[inline]
 pub fn pauses_writes() -> bool {
-    PAUSES.load(Relaxed) > 0
+    DEADLINE.load(Relaxed) != NOT_PAUSED
 }
 
-/// Makes [`pauses_writes`] true until it is dropped.
-#[derive(Debug)]
-pub(super) struct WritePause(());
+/// Ends the pause if no scan has renewed it in time.
+pub fn expire_write_pause(now: Nanos) {
+    let next = |deadline| match deadline {
+        RENEWED => Some(now.after(STEP_TIMEOUT).0),
+        NOT_PAUSED => None,
+        _ => (now.0 >= deadline).then_some(NOT_PAUSED),
+    };
+
+    // An error means that the deadline stays.
+    let _ = DEADLINE.fetch_update(Relaxed, Relaxed, next);
+}
+
+/// The pause of one scan. Dropping it releases the writers, until another scan renews its own.
+#[derive(Clone, Debug)]
+pub(super) struct WritePause;
 
 impl WritePause {
-    pub(super) fn new() -> Self {
-        PAUSES.fetch_add(1, Relaxed);
-        Self(())
-    }
-}
-
-impl Clone for WritePause {
-    fn clone(&self) -> Self {
-        Self::new()
+    /// Makes [`pauses_writes`] true until the scan's next step is due.
+    #[allow(clippy::unused_self)] // only a holder, who also ends the pause, may renew it
+    pub(super) fn renew(&self) {
+        DEADLINE.store(RENEWED, Relaxed);
     }
 }
 
 impl Drop for WritePause {
     fn drop(&mut self) {
-        PAUSES.fetch_sub(1, Relaxed);
+        DEADLINE.store(NOT_PAUSED, Relaxed);
     }
 }

@@ -27,6 +27,24 @@ fn start_cluster(name: &str, groups: &[MemoryGroup; 3]) -> Cluster {
     Cluster::start_in(folder_on_disk(name), &|_, start| start(), confine)
 }
 
+fn start_regions(dir: &Folder, groups: &[MemoryGroup; 2]) -> [Node; 2] {
+    [0, 1].map(|n| {
+        let options = Options::default()
+            .arg("--data-dir")
+            .arg(dir.path(&n.to_string()).display().to_string())
+            .arg(format!("--peer=127.0.0.1:{}", 7911 + n));
+        Node::start_with(groups[n].confine(options))
+    })
+}
+
+/// Makes `west` the standby of `east`.
+fn follow(east: &Node, west: &Node) {
+    link(east, "east", west, &["--share", "keys"]);
+    link(west, "west", east, &["--share", "keys"]);
+    apply_until(east, ALONE, |output| output.good);
+    apply_until(west, &format!("{ALONE}, standbyOf: east"), |output| output.good);
+}
+
 /// Waits for a state, and fails at once if a node has been killed.
 #[track_caller]
 fn expect(groups: &[MemoryGroup], what: &str, mut is_reached: impl FnMut() -> bool) {
@@ -116,24 +134,14 @@ fn a_standby_copies_a_huge_key_under_the_limit_of_its_source() {
     isolated(|| {
         let groups = [128; 2].map(MemoryGroup::new);
         let dir = folder_on_disk("huge-standby");
-        let [east, west] = [0, 1].map(|n| {
-            let options = Options::default()
-                .arg("--data-dir")
-                .arg(dir.path(&n.to_string()).display().to_string())
-                .arg(format!("--peer=127.0.0.1:{}", 7911 + n));
-            Node::start_with(groups[n].confine(options))
-        });
+        let [east, west] = start_regions(&dir, &groups);
 
         let element = "e".repeat(50_000);
         expect(&groups, "the list is complete", || {
             try_command(&east, &["RPUSH", "list", &element]) == Some(Value::Int(ELEMENTS))
         });
 
-        link(&east, "east", &west, &["--share", "keys"]);
-        link(&west, "west", &east, &["--share", "keys"]);
-        apply_until(&east, ALONE, |output| output.good);
-        apply_until(&west, &format!("{ALONE}, standbyOf: east"), |output| output.good);
-
+        follow(&east, &west);
         expect(&groups, "the standby has the list", || {
             let length = try_call(west.resp, "LLEN list").map_or(0, |reply| reply.int());
             assert!(length == 0 || length == ELEMENTS, "a part of the list is visible");
@@ -142,5 +150,39 @@ fn a_standby_copies_a_huge_key_under_the_limit_of_its_source() {
         expect(&groups, "the list has no expiry", || {
             try_call(west.resp, "TTL list") == Some(Value::Int(-1))
         });
+    });
+}
+
+#[test]
+#[ignore = "all: needs root"]
+fn a_full_standby_follows_again_once_its_source_has_deleted_keys() {
+    isolated(|| {
+        let groups = [512, 128].map(MemoryGroup::new);
+        let dir = folder_on_disk("full-standby");
+        let [east, west] = start_regions(&dir, &groups);
+        follow(&east, &west);
+
+        let value = "v".repeat(100_000);
+        let set = |key: &str| {
+            let is_stored = || try_command(&east, &["SET", key, &value]) == Some(Value::ok());
+            expect(&groups, "a key is stored", is_stored);
+        };
+        let await_copy = |key: &str| {
+            let is_copied = || try_command(&west, &["EXISTS", key]) == Some(Value::Int(1));
+            expect(&groups, "the standby has a key", is_copied);
+        };
+        set("first");
+        await_copy("first");
+
+        (0..1_400).for_each(|n| set(&format!("key{n}")));
+        expect(&groups, "the standby reports its shortage", || {
+            west.output().contains("has more keys than fit")
+        });
+
+        expect(&groups, "the source is empty", || {
+            try_call(east.resp, "FLUSHALL") == Some(Value::ok())
+        });
+        set("last");
+        await_copy("last");
     });
 }

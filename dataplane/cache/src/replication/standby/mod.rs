@@ -4,7 +4,6 @@
 
 mod link;
 mod saver;
-mod shortage;
 mod writer;
 
 use std::collections::BTreeMap;
@@ -18,7 +17,7 @@ use replication::standby::{
 };
 use replication::{Replicator, millis};
 use shards::pairing::{PairRole, PairingProposal};
-use shards::room;
+use shards::room::{self, Need};
 use shards::settings::Settings;
 use shards::stripes::StripeSet;
 use shards::time::{Nanos, Now};
@@ -32,13 +31,14 @@ use super::session::Resources;
 use link::Event;
 pub use link::{Completion, SourceDialer, StandbyLink};
 use saver::Saver;
-use shortage::Shortage;
 use writer::Writer;
 
 /// How long a full resync may last before reads get LOADING instead of misses.
 const LOADING_GRACE: Nanos = millis(2_000);
 /// How long a source's primary that stops waits for its standby to fetch the last writes.
 const STOP_TIMEOUT: Nanos = millis(2_000);
+/// The pause between two trims of a full standby, which make a shrunken backlog count as free.
+const TRIM_INTERVAL: Nanos = millis(200);
 
 /// The window takes at most the free memory divided by this, since each side holds it several times.
 const WINDOW_DIVISOR: u64 = 12;
@@ -59,7 +59,7 @@ pub(super) struct Standby {
     switchover: Option<Completion<Result<Switched, SwitchoverError>>>,
     partial_since: Option<Nanos>,
     stopping_since: Option<Nanos>,
-    shortage: Option<Shortage>,
+    next_trim: Nanos,
 }
 
 impl Drop for Standby {
@@ -82,7 +82,7 @@ impl Standby {
             switchover: None,
             partial_since: None,
             stopping_since: None,
-            shortage: None,
+            next_trim: Nanos(0),
         }
     }
 
@@ -150,11 +150,14 @@ impl Standby {
                 }
             }
         }
-        if self.pair.needed_bytes().zip(keys.room).is_some_and(|(needed, room)| room <= needed) {
-            self.shortage.get_or_insert_with(|| Shortage::new(now.mono)).tick(now.mono);
-        } else {
-            self.shortage = None;
+
+        let is_full =
+            self.pair.needed_bytes().zip(keys.room).is_some_and(|(needed, room)| room <= needed);
+        if is_full && now.mono >= self.next_trim {
+            self.next_trim = now.mono.after(TRIM_INTERVAL);
+            driver::trim::trim_heap();
         }
+
         if self.pair.wants_chunks(keys.window) || self.saver.wants_chunks() {
             node.stores.grant_chunks();
         }
@@ -201,7 +204,9 @@ fn local_keys(node: &Resources, settings: &Settings) -> LocalKeys {
     let has_reached = |mode| stores.mode() == mode && stores.is_settled();
     let is_durable = settings.durability != Durability::Always || node.disk.written() >= end;
     // The last unit and a half stay for what is in flight, and for the rest of the node.
-    let free = room::current().map(|room| room.free.saturating_sub(room.unit + room.unit / 2));
+    let room = room::current();
+    let free = room.map(|room| room.free.saturating_sub(room.unit + room.unit / 2));
+    let key_bytes = stores.capacity(0).used;
 
     LocalKeys {
         is_read_only: has_reached(Mode::Standby),
@@ -209,6 +214,9 @@ fn local_keys(node: &Resources, settings: &Settings) -> LocalKeys {
         is_flushed: stores.next_batch == Some(end.next()) && is_durable,
         is_congested: node.is_congested() || node.disk.fault().is_some(),
         room: free,
+        key_bytes,
+        key_capacity: room
+            .map_or(u64::MAX, |room| key_bytes.saturating_add_signed(room.above(Need::Buffer))),
         window: free.map_or(settings.standby_window, |free| {
             settings.standby_window.min(MIN_WINDOW_BYTES.max(free / WINDOW_DIVISOR))
         }),

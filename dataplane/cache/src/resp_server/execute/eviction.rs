@@ -6,6 +6,7 @@ use driver::Driver;
 use replication::millis;
 use shards::room::{self, STEP_BYTES};
 use shards::time::Nanos;
+use store::snapshot::{expire_write_pause, pauses_writes};
 
 use crate::resp_server::RespServer;
 use crate::shard::Context;
@@ -31,6 +32,8 @@ pub(in crate::resp_server) struct EvictionProgress {
     awaits_room: bool,
     /// Whether writers wait for work that has claimed the rest of the room.
     awaits_claim: bool,
+    /// Whether writers wait for a scan that has no room to copy a busy key.
+    awaits_scan: bool,
     /// The time since which the rest of the room has been claimed.
     claimed_since: Option<Nanos>,
     /// A write that has been refused, while eviction makes room for the next of its size.
@@ -47,7 +50,7 @@ impl EvictionProgress {
     /// Whether eviction lags behind writes, so that a connection must pause after each write until
     /// it catches up.
     pub(in crate::resp_server) fn is_behind(&self) -> bool {
-        self.resume_below.is_some() || self.awaits_room || self.awaits_claim
+        self.resume_below.is_some() || self.awaits_room || self.awaits_claim || self.awaits_scan
     }
 
     #[inline]
@@ -61,7 +64,11 @@ impl RespServer {
     /// Evicts some keys if the node is above `maxmemory`, and lets waiting writers continue.
     #[inline]
     pub(in crate::resp_server) fn evict<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        if cx.shard.has_memory_limit() || self.eviction.has_work || self.eviction.is_behind() {
+        if cx.shard.has_memory_limit()
+            || self.eviction.has_work
+            || self.eviction.is_behind()
+            || pauses_writes()
+        {
             self.step_eviction(cx);
         }
     }
@@ -70,6 +77,7 @@ impl RespServer {
     fn step_eviction<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         self.eviction.has_work = cx.shard.evict_excess(EVICTIONS_PER_TURN, cx.now);
         self.follow_claims(cx);
+        self.follow_scans(cx);
         self.ask_for_room(cx);
 
         let used = cx.shard.eviction_backlog();
@@ -78,7 +86,7 @@ impl RespServer {
             (Some(threshold), Some(used)) if used >= threshold => {}
             (Some(_), _) => {
                 self.eviction.resume_below = used;
-                if !self.eviction.awaits_room {
+                if !self.eviction.awaits_room && !self.eviction.awaits_scan {
                     self.resume_writers(cx);
                 }
             }
@@ -95,6 +103,15 @@ impl RespServer {
         }
     }
 
+    fn follow_scans<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        expire_write_pause(cx.now.mono);
+
+        let awaited = std::mem::replace(&mut self.eviction.awaits_scan, pauses_writes());
+        if awaited && !self.eviction.is_behind() {
+            self.resume_writers(cx);
+        }
+    }
+
     /// Has the ceiling of a cache that evicts lowered while its writes lack room.
     fn ask_for_room<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let now = cx.now.mono;
@@ -103,7 +120,8 @@ impl RespServer {
 
         let bytes =
             std::mem::take(&mut self.batch.refused_bytes).max(cx.shard.refused_bytes.take());
-        if bytes > 0 && cx.shard.can_make_room(bytes) {
+        // Eviction does not help a write that a scan has refused.
+        if bytes > 0 && !eviction.awaits_scan && cx.shard.can_make_room(bytes) {
             eviction.refused = Some(RefusedWrite { bytes, at: now });
         }
         eviction.refused.take_if(|refused| now.since(refused.at) > REFUSAL_TIME);

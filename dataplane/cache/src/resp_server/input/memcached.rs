@@ -65,8 +65,9 @@ impl RequestParser<'_> {
         if !conn.session.authenticated {
             conn.gate = Gate::Barrier;
         }
-        if let Some(waiting) =
-            self.awaiting_journal.as_mut().filter(|_| spec.flags.has(Flags::WRITE))
+        if let Some(waiting) = &mut self.awaiting_journal
+            && spec.flags.has(Flags::WRITE)
+            && (self.holds_removals || spec.flags.has(Flags::DENYOOM))
         {
             conn.awaits_journal = true;
             waiting.push(conn.key);

@@ -32,6 +32,8 @@ pub(in crate::resp_server) struct RequestParser<'a> {
     /// Collects the connections that write while the journal's disk writes are lagging. `None` if
     /// they are not lagging.
     pub(in crate::resp_server) awaiting_journal: Option<&'a mut Vec<ConnKey>>,
+    /// Whether commands that add no data wait, too. They never wait for memory.
+    pub(in crate::resp_server) holds_removals: bool,
 }
 
 /// The reason parsing stopped.
@@ -237,6 +239,7 @@ impl RequestParser<'_> {
 
             if let Some(waiting) = &mut self.awaiting_journal
                 && changes_keys(spec)
+                && (self.holds_removals || !adds_no_data(spec))
             {
                 conn.awaits_journal = true;
                 waiting.push(conn.key);
@@ -337,6 +340,11 @@ fn has_room_for_names(bytes: &[u8], args: &[Span]) -> bool {
 /// not count, since their state is not logged.
 fn changes_keys(spec: &CommandSpec) -> bool {
     spec.may_write() && spec.group != Group::Limits
+}
+
+/// Whether a command is a write that a full node accepts, such as DEL.
+fn adds_no_data(spec: &CommandSpec) -> bool {
+    spec.flags.has(Flags::WRITE) && !spec.flags.has(Flags::DENYOOM)
 }
 
 #[cold]

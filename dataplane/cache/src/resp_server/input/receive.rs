@@ -62,7 +62,8 @@ impl RespServer {
         recv_buffer: RecvBuffer,
     ) -> io::Result<()> {
         self.stats.received_bytes.add(recv_buffer.len() as u64);
-        let behind = cx.is_journal_behind() || self.eviction.is_behind();
+        let holds_removals = cx.is_journal_behind();
+        let behind = holds_removals || self.eviction.is_behind();
         loop {
             let Some(conn) = self.conns.get(key) else { return Ok(()) };
             if conn.closing.is_some() {
@@ -86,6 +87,7 @@ impl RespServer {
                 pool: &mut self.pool,
                 shard: cx.shard,
                 awaiting_journal: behind.then_some(&mut self.awaiting_journal),
+                holds_removals,
             };
             if parser.fresh(conn, bytes, Source::Borrowed(recv_buffer)) == Parsed::All {
                 return if conn.closing.is_none() { Ok(()) } else { self.close_if_marked(cx, key) };
@@ -212,7 +214,8 @@ impl RespServer {
         cx: &mut Context<'_, D>,
         key: ConnKey,
     ) -> io::Result<()> {
-        let behind = cx.is_journal_behind() || self.eviction.is_behind();
+        let holds_removals = cx.is_journal_behind();
+        let behind = holds_removals || self.eviction.is_behind();
         loop {
             let Some(conn) = self.conns.get(key) else { return Ok(()) };
             conn.waiting = false;
@@ -225,6 +228,7 @@ impl RespServer {
                 pool: &mut self.pool,
                 shard: cx.shard,
                 awaiting_journal: behind.then_some(&mut self.awaiting_journal),
+                holds_removals,
             };
             let parsed = parser.unread(conn);
             // With the gate open, the remainder is an incomplete request. Receiving must resume for

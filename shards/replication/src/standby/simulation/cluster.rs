@@ -19,6 +19,7 @@ use crate::standby::{Access, LocalKeys, Pair, PrimaryView};
 pub(super) const KEYS: u8 = 10;
 const DB: DbId = DbId(0);
 pub(super) const WINDOW: u64 = 4 << 10;
+pub(super) const KEY_CAPACITY: u64 = 1 << 20;
 const BACKLOG_BYTES: u64 = 48 << 10;
 
 /// The encoded elements of each key's list, followed by the definition of one user.
@@ -40,6 +41,10 @@ pub(super) struct Cluster {
     /// The access that the shards have reached; `None` while they are fenced.
     pub(super) access: Option<Access>,
     pub(super) walk: Option<(u64, Walk)>,
+    /// Whether the memory is used up, until a full resync removes the keys.
+    pub(super) is_full: bool,
+    /// The memory that the keys are said to take.
+    pub(super) key_bytes: u64,
 }
 
 /// A snapshot of all disks of a cluster.
@@ -67,6 +72,8 @@ impl Cluster {
             committed: 0,
             access: None,
             walk: None,
+            is_full: false,
+            key_bytes: 0,
         };
         let mut setting = Vec::new();
         Record::Defined { section: Section::Setting, name: b"maxmemory", body: name }
@@ -90,7 +97,9 @@ impl Cluster {
             takes_writes: self.access == Some(Access::ReadWrite),
             is_flushed: true,
             is_congested: false,
-            room: None,
+            room: self.is_full.then_some(0),
+            key_bytes: self.key_bytes,
+            key_capacity: KEY_CAPACITY,
             window: WINDOW,
         }
     }

@@ -12,6 +12,7 @@ use super::{Access, PairProblem, SavedKeys, SwitchoverError};
 use crate::millis;
 use crate::simulation::{assert_coverage, seeds};
 use base::pairing::PairRole;
+use cluster::KEY_CAPACITY;
 use world::{Loss, World};
 
 const EAST: usize = 0;
@@ -26,6 +27,8 @@ fn following() -> World {
 
 fn inject_fault(world: &mut World, loses_writes: bool) {
     let index = world.rng.below(2);
+    world.clusters[index].is_full |= world.rng.chance(10);
+
     match world.rng.below(if loses_writes { 13 } else { 9 }) {
         0 | 1 => world.cut_until = world.time + world.rng.below(6_000),
         2 | 3 => world.lose_primary(index, Loss::Failover),
@@ -140,6 +143,42 @@ fn a_source_that_waits_for_its_standby_restarts_without_a_full_resync() {
     world.write_empty_batch(EAST);
     world.run(2_000);
     assert!(!is_standby_behind(&mut world), "a silent standby delays no stop");
+}
+
+#[test]
+fn a_full_standby_keeps_its_copy_until_the_keys_of_its_source_fit() {
+    let mut world = following();
+    world.clusters[EAST].key_bytes = KEY_CAPACITY + 1;
+    world.clusters[WEST].is_full = true;
+    world.run(500);
+    let keys = world.clusters[WEST].keys();
+
+    world.run(12_000);
+    assert_eq!(world.problem(WEST), Some(PairProblem::TooLarge));
+    assert_eq!(world.clusters[WEST].keys(), keys);
+
+    world.clusters[EAST].key_bytes = KEY_CAPACITY;
+    assert_eq!(world.settle(), Some(EAST));
+    assert_eq!(world.saved[WEST].last(), Some(&(SavedKeys::Copy, keys)));
+    assert_eq!(world.problem(WEST), None);
+}
+
+#[test]
+fn a_source_keeps_its_backlog_only_for_a_standby_that_keeps_up() {
+    let is_awaited =
+        |world: &World| world.clusters[EAST].pair.sent(millis(world.time as u64)).is_some();
+    let mut world = following();
+    assert!(is_awaited(&world));
+
+    // More than a window for each round trip, and less than the backlog in total.
+    for _ in 0..75 {
+        (0..60).for_each(|_| world.write_empty_batch(EAST));
+        world.step();
+    }
+    assert!(!is_awaited(&world));
+
+    assert_eq!(world.settle(), Some(EAST));
+    assert!(is_awaited(&world));
 }
 
 #[test]

@@ -325,6 +325,7 @@ impl World {
         let after = cursor(cluster).expect("each batch has a cursor");
         let was_partial =
             cursor_before.is_some_and(|it| it.term == after.term && it.position.is_none());
+        cluster.is_full &= after.position.is_some();
         let is_saved = self.saved[index].iter().any(|(_, keys)| *keys == keys_before);
         match after.position {
             Some(at) => assert_eq!(

@@ -3,7 +3,8 @@
 use base::room::{self, Room};
 
 use super::*;
-use crate::snapshot::pauses_writes;
+use crate::snapshot::write_pause::STEP_TIMEOUT;
+use crate::snapshot::{expire_write_pause, pauses_writes};
 
 fn full() -> Option<Room> {
     Some(Room { free: 0, unit: 1, has_mostly_keys: true, kept_for_copies: 0 })
@@ -27,11 +28,25 @@ fn writers_pause_instead_of_a_busy_collection_being_copied_whole() {
     crate::journal::Record::Removed { db: DbId(0), slot, key: b"list" }.encode(&mut removal);
 
     room::with_source(full, || {
-        while !pauses_writes() {
-            assert!(!shard.walk.is_done());
-            shard.snapshot_step();
-            shard.store.recorder.as_mut().unwrap().note_unrecorded(&removal);
+        // A pause that does not stop the restarts ends, and begins again later.
+        for is_paused in [true, false, true] {
+            for _ in 0..1_000 {
+                shard.snapshot_step();
+                if pauses_writes() == is_paused {
+                    break;
+                }
+                shard.store.recorder.as_mut().unwrap().note_unrecorded(&removal);
+            }
+            assert_eq!(pauses_writes(), is_paused);
         }
+
+        expire_write_pause(NOW.mono);
+        assert!(pauses_writes());
+        expire_write_pause(NOW.mono.after(STEP_TIMEOUT));
+        assert!(!pauses_writes(), "a stalled scan holds nobody");
+
+        shard.snapshot_step();
+        assert!(pauses_writes());
         shard.finish_snapshot();
     });
 
@@ -52,12 +67,11 @@ fn a_long_element_is_not_copied_until_there_is_room() {
                 shard.snapshot_step();
             }
         });
-        shard.walk.lacks_room().then_some(shard)
+        (shard.walk.lacks_room() && shard.longest == 0).then_some(shard)
     };
 
     // Other tests of this process complete snapshots, which resets its longest element.
-    let mut shard = (0..10_000).find_map(|_| attempt()).expect("the walk waits");
-    assert_eq!(shard.longest, 0);
+    let mut shard = (0..10_000).find_map(|_| attempt()).expect("the walk waits before it copies");
 
     shard.finish_snapshot();
     assert!(shard.restart(1) == content(&shard.store));
