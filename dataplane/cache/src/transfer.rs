@@ -8,7 +8,7 @@ use std::io::{self, BufReader, Read, Seek, Write};
 use std::sync::Arc;
 
 use shards::command::Shard;
-use storage::loading::{LoadRouter, Stopped};
+use storage::loading::{KeysExceedLimit, LoadRouter, Stopped};
 use store::ScanCursor;
 use store::journal::{LoadError, Position, Recorder};
 use store::snapshot::{Chunk, ChunkHead, Walk};
@@ -26,6 +26,9 @@ pub enum TransferError {
     /// A shard failed to load one of the transferred records.
     #[error("{0}")]
     Load(LoadError),
+    /// The keys do not fit beside those of the previous process.
+    #[error("the container's {} MiB do not hold a second copy of the keys", .0.limit >> 20)]
+    Full(KeysExceedLimit),
     /// The shards stopped before all keys were loaded.
     #[error("the node is shutting down")]
     Stopped,
@@ -35,6 +38,7 @@ impl From<Stopped> for TransferError {
     fn from(stopped: Stopped) -> Self {
         match stopped {
             Stopped::Load(error) => Self::Load(error),
+            Stopped::Full(error) => Self::Full(error),
             Stopped::Gone => Self::Stopped,
         }
     }

@@ -32,6 +32,7 @@ use store::{ScanCursor, Store};
 
 use super::port::Wake;
 use container::Container;
+pub use container::KeysExceedLimit;
 use heap::HeapTrimmer;
 use lock_free::channel::ring::{Receiver, Sender, ring};
 
@@ -46,6 +47,10 @@ const PORTIONS: usize = 16;
 const ROUND_BYTES_PER_SHARD: usize = 512 << 10;
 /// Minimum size of a round, which keeps a single shard busy during a read.
 const MIN_ROUND_BYTES: usize = 1 << 20;
+/// Size of a round near the container's limit, where each is loaded before the next one is sent.
+const TIGHT_ROUND_BYTES: usize = 32 << 10;
+/// The memory that the store may need for each byte of records.
+const MAX_EXPANSION: usize = 8;
 /// Size from which a record is loaded only if the container has room for it. The heap's free memory
 /// cannot take one of this size.
 const CHECKED_RECORD_BYTES: usize = driver::MMAP_THRESHOLD_BYTES;
@@ -203,6 +208,8 @@ impl Drop for LoadPort {
 pub enum Stopped {
     /// A shard failed to load a record.
     Load(LoadError),
+    /// The keys have filled the container.
+    Full(KeysExceedLimit),
     /// The node is shutting down.
     Gone,
 }
@@ -229,6 +236,8 @@ struct Round {
     bytes: usize,
     /// The shards' confirmations of the previous round.
     previous: Option<flume::Receiver<()>>,
+    /// Whether the container may lack room for two rounds of the usual size.
+    is_tight: bool,
 }
 
 /// Whether the first of `records` may need as much memory in the store as its own length.
@@ -259,7 +268,7 @@ impl LoadRouter {
         (router, ports)
     }
 
-    /// Makes loading fail if a long record would exceed the limit of one of the `cgroups`.
+    /// Makes loading fail before it would exceed the limit of one of the `cgroups`.
     pub fn limit_memory(&mut self, cgroups: Vec<PathBuf>) {
         self.container = Container::new(cgroups);
     }
@@ -327,9 +336,10 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
                 // Each shard skips the slots that it does not own.
                 self.send(ShardId(shard), LoadItem::Chunk(head.from..head.to, chunk.to_vec()))?;
             }
+            self.add_to_round(chunk.len())?;
             rest = after;
         }
-        self.add_to_round(records.len())
+        Ok(())
     }
 
     /// Like [`Self::chunk`], for a piece of a long chunk. A long record is not copied.
@@ -385,7 +395,9 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
     fn add_to_round(&mut self, bytes: usize) -> Result<(), Stopped> {
         let limit = MIN_ROUND_BYTES.max(ROUND_BYTES_PER_SHARD * usize::from(self.key_shards()));
         self.round.bytes += bytes;
-        if self.round.bytes < limit {
+
+        let round_bytes = if self.round.is_tight { TIGHT_ROUND_BYTES } else { limit };
+        if self.round.bytes < round_bytes {
             return Ok(());
         }
 
@@ -394,8 +406,10 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
             self.wait_for_all(&previous)?;
         }
 
+        self.round.is_tight = self.container.missing_bytes(2 * limit * MAX_EXPANSION) > 0;
+
         // A long record must be gone before the next one is read.
-        if std::mem::take(&mut self.round.bytes) >= 2 * limit {
+        if std::mem::take(&mut self.round.bytes) >= 2 * limit || self.round.is_tight {
             self.wait_for_all(&confirmations)?;
         } else {
             self.round.previous = Some(confirmations);
@@ -403,6 +417,9 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
 
         if let Some(trimmer) = &mut self.trimmer {
             trimmer.check(self.shared.key_bytes.load(Ordering::Relaxed));
+        }
+        if self.round.is_tight {
+            self.container.check().map_err(Stopped::Full)?;
         }
         Ok(())
     }
@@ -414,7 +431,16 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
     }
 
     /// Sends a batch of journal records to the shards that own its keys.
-    pub(super) fn batch(&mut self, at: Position, records: &[u8]) -> Result<(), Stopped> {
+    pub(super) fn batch(&mut self, at: Position, mut records: &[u8]) -> Result<(), Stopped> {
+        while self.round.is_tight && records.len() > CHUNK_BYTES {
+            let (piece, rest) = split_records(records, CHUNK_BYTES);
+            self.route(at, piece)?;
+            records = rest;
+        }
+        self.route(at, records)
+    }
+
+    fn route(&mut self, at: Position, records: &[u8]) -> Result<(), Stopped> {
         if self.partition.is_single() {
             self.batches[0].records().push_encoded(records);
         } else {

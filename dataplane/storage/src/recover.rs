@@ -30,7 +30,7 @@ use super::bulk::Bulk;
 use super::directory::{Identity, JOURNAL, SNAPSHOTS};
 use super::disk::{Aligned, Disk, DiskFile};
 use super::headers::{self, SegmentHead};
-use super::loading::{LoadRouter, Stopped};
+use super::loading::{KeysExceedLimit, LoadRouter, Stopped};
 use super::segments::{Closed, LogEnd, LogLocation};
 use super::snapshot_file::{path as snapshot_path, snapshots};
 use batches::{BatchSender, Frame, FramePlace};
@@ -86,6 +86,8 @@ pub enum RecoverError {
     Compacted,
     /// The files are intact, but a shard cannot apply their records.
     Load(LoadError),
+    /// The files are intact, but their keys do not fit.
+    Full(KeysExceedLimit),
     /// The node shut down during recovery.
     Stopped,
 }
@@ -105,6 +107,7 @@ impl fmt::Display for RecoverError {
                 f.write_str("the node had to compact its journal for lack of disk space")
             }
             Self::Load(error) => error.fmt(f),
+            Self::Full(error) => error.fmt(f),
             Self::Stopped => f.write_str("the node shut down while loading its keys"),
         }
     }
@@ -122,6 +125,7 @@ impl From<Stopped> for RecoverError {
     fn from(stopped: Stopped) -> Self {
         match stopped {
             Stopped::Load(error) => Self::Load(error),
+            Stopped::Full(error) => Self::Full(error),
             Stopped::Gone => Self::Stopped,
         }
     }

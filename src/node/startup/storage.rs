@@ -31,6 +31,7 @@ use driver::Waker;
 use replication::DISK_STALL_TIME;
 use rustix::io::Errno;
 use shards::partition::Partition;
+use shards::room::{self, Need};
 use shards::time::{Nanos, UnixMs};
 use store::journal::Position;
 use store::persistence::{Durability, LoadProgress, Persistence};
@@ -45,6 +46,8 @@ const LOG_TARGET: &str = "corelane::storage";
 
 /// With less memory, the keys load without the I/O executor, whose buffers take about 15 MB.
 const SMALL_MEMORY_BYTES: u64 = 512 << 20;
+/// The memory that the buffers of [`bulk`] take at once.
+const RING_BYTES: usize = 5 << 20;
 
 /// Interval of progress messages while keys load.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -341,7 +344,7 @@ impl StoredKeys {
         let always = durability == Durability::Always;
         let wakers: Wakers = (0..partition.shards()).map(|_| OnceLock::new()).collect();
         let (mut homes, ports) = LoadRouter::new(partition, wakes(&wakers));
-        if super::budgets::MemoryBudgets::of_process().is_guarded() {
+        if MemoryBudgets::of_process().is_guarded() {
             homes.limit_memory(jobs::memory_groups());
         }
 
@@ -395,7 +398,8 @@ impl StoredKeys {
                 if is_small {
                     dataplane::trim::trim_heap();
                 }
-                (if is_small { bulk() } else { reader }, recovered)
+                let takes_ring = is_small && room::has(Need::Work, RING_BYTES);
+                (if takes_ring { bulk() } else { reader }, recovered)
             }
         };
         persistence.loading.set(None);

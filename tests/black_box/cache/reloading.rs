@@ -59,6 +59,23 @@ impl Container {
         assert_eq!(self.group.kills(), 0);
         self.node.client()
     }
+
+    /// Returns the output of a start that must end with an error, and not with a kill.
+    fn fail_to_restart(&mut self) -> String {
+        self.node.signal(Signal::TERM);
+        self.node.wait(SOON);
+
+        let output = Node::try_start(self.options.clone()).map_or_else(
+            |output| output,
+            |mut node| {
+                assert!(!node.wait(SOON).success());
+                node.output()
+            },
+        );
+
+        assert_eq!(self.group.kills(), 0);
+        output
+    }
 }
 
 /// Sends the requests in small pipelines, and repeats those for which there is no room yet.
@@ -174,18 +191,19 @@ fn an_element_that_cannot_load_ends_the_node_with_a_message() {
     for is_saved in [false, true] {
         let mut container = Container::start("too-huge-element", "1");
         store_elsewhere(&mut container, &["RPUSH", "key", &element], is_saved);
-        container.node.signal(Signal::TERM);
-        container.node.wait(SOON);
 
-        let output = Node::try_start(container.options.clone()).map_or_else(
-            |output| output,
-            |mut node| {
-                assert!(!node.wait(SOON).success());
-                node.output()
-            },
-        );
-
-        assert_eq!(container.group.kills(), 0);
+        let output = container.fail_to_restart();
         assert!(output.contains("raise the memory limit"), "{output}");
     }
+}
+
+#[test]
+#[ignore = "all: needs root"]
+fn keys_beyond_the_limit_end_the_node_with_a_message() {
+    let script = "for n = 1, 130000 do redis.call('set', 'key' .. n, string.rep('v', 1000)) end";
+    let mut container = Container::start("too-many-keys", "1");
+    store_elsewhere(&mut container, &["EVAL", script, "0"], false);
+
+    let output = container.fail_to_restart();
+    assert!(output.contains("need more than the container's 128 MiB"), "{output}");
 }
