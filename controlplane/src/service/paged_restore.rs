@@ -6,7 +6,7 @@
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use documents::configuration::plan::PlanError;
+use documents::configuration::plan::{MAX_BACKUP_BYTES, PlanError};
 use documents::configuration::{RestorePages, Writer};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -15,9 +15,6 @@ use super::identity::IdentityPlan;
 use super::{Backup, ControlPlane, WriteError, WriteMode, lock};
 use crate::api::Written;
 
-/// Maximum size of an upload. The smallest jobs take four times their stored size, and the last
-/// revision can hold as many again.
-const MAX_UPLOAD_BYTES: u64 = 4 << 30;
 /// Time without a request after which an upload is dropped.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -100,7 +97,7 @@ impl Content {
     fn append(&mut self, offset: u64, part: &str) -> Result<(), WriteError> {
         match self {
             Self::Text(text) if text.len() as u64 != offset => Err(unknown_upload()),
-            Self::Text(_) if offset + part.len() as u64 > MAX_UPLOAD_BYTES => {
+            Self::Text(_) if offset + part.len() as u64 > MAX_BACKUP_BYTES => {
                 Err(WriteError::Refused("a backup may have 4 GiB".into()))
             }
             Self::Text(text) => {

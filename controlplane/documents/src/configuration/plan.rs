@@ -179,10 +179,13 @@ fn check_secrets(key: &Key, text: &str) -> Result<(), PlanError> {
     Err(PlanError::Conflict(text))
 }
 
+/// Size limit of a backup's JSON in a restore. It holds any state within the limits below: documents
+/// grow by their keys and escapes, and the last revision can hold as many again.
+pub const MAX_BACKUP_BYTES: u64 = 4 << 30;
 /// Size limit of all documents except jobs. Each node holds them in memory and in Raft snapshots.
-const MAX_BYTES: usize = 64 << 20;
+pub(super) const MAX_BYTES: usize = 64 << 20;
 /// Size limit of all jobs, which are stored more compactly.
-const MAX_JOB_BYTES: usize = 512 << 20;
+pub(super) const MAX_JOB_BYTES: usize = 512 << 20;
 
 /// Compiles the resulting configuration as each node will, and returns its conflicts.
 fn check_result(

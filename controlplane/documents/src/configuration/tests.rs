@@ -211,3 +211,34 @@ fn an_applied_secret_is_served_as_its_stored_form_would_be() {
     });
     assert_eq!((&reused, reused.1), (&parsed, 2));
 }
+
+#[test]
+fn the_largest_state_that_can_be_stored_fits_into_a_backup() {
+    let smallest = "{command: {argv: [a]}}".to_owned();
+    let most_escaped = format!("{{command: {{argv: ['{}']}}}}", "\"".repeat(2_000));
+
+    for spec in [smallest, most_escaped] {
+        let state_with = |prefix: &str| {
+            let job = |number| {
+                format!(
+                    "---\napiVersion: corelane.dev/v1\nkind: ScheduledJob\n\
+                     metadata: {{name: {prefix}{number}}}\nspec: {spec}\n"
+                )
+            };
+            let mut state = ConfigState::default();
+            apply(&mut state, &(0..200).map(job).collect::<String>());
+            state
+        };
+
+        // The history is largest after a revision that replaces all documents.
+        let mut state = state_with("a");
+        let replace =
+            plan::plan_documents(&Compiler::default(), &state, state_with("b").documents());
+        write(&mut state, replace.unwrap());
+
+        let encoded = serde_json::to_vec(&state).unwrap().len();
+        let largest =
+            encoded * (plan::MAX_BYTES + plan::MAX_JOB_BYTES) / state.documents().jobs().bytes();
+        assert!(largest as u64 <= plan::MAX_BACKUP_BYTES, "{} MiB", largest >> 20);
+    }
+}

@@ -12,7 +12,7 @@ use tokio_rustls::client::TlsStream;
 use super::certificate::expected_name;
 use super::tls::{Endpoint, Fingerprint, pinned};
 use super::token::TokenError;
-use super::{MAX_LEN, receive, send};
+use super::{MAX_RESPONSE_BYTES, receive, send};
 use crate::NodeId;
 
 /// An RPC client for another node, which connects on first use.
@@ -176,7 +176,7 @@ async fn exchange(
     body: &[u8],
 ) -> io::Result<io::Result<Vec<u8>>> {
     send(connection, [service, call], body).await?;
-    let response = receive::<1>(connection, MAX_LEN).await?;
+    let response = receive::<1>(connection, MAX_RESPONSE_BYTES).await?;
     let words = || String::from_utf8_lossy(&response.body).into_owned();
     Ok(match response.head {
         [0] => Ok(response.body),

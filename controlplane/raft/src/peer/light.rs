@@ -171,7 +171,7 @@ impl LightStream {
     /// # Errors
     /// When the connection fails, or the body has more than `max_bytes`.
     pub async fn receive(&mut self, max_bytes: u32) -> io::Result<(u8, Vec<u8>)> {
-        let message = receive::<1>(&mut self.0, max_bytes).await?;
+        let message = receive::<1>(&mut self.0, max_bytes.into()).await?;
         Ok((message.head[0], message.body))
     }
 }

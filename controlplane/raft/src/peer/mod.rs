@@ -3,6 +3,7 @@
 //! ```text
 //! request  length u32, service u8, call u8, body      answer  length u32, outcome u8, body
 //! ```
+//! From 4 GiB on, `length` is `u32::MAX`, and the true length follows it as a u64.
 //! The outcome is 0, 1 for an error message, or 2 if the caller was removed from the cluster.
 //! One request at a time on a connection. A client without a certificate may only join, or renew
 //! its certificate.
@@ -42,8 +43,11 @@ use std::io;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// Maximum message size. A snapshot of a large configuration with its history fits.
-const MAX_LEN: u32 = 512 << 20;
+/// Maximum size of a response. The requests of members have no limit, so that every state that a
+/// Raft group has stored can be sent as a snapshot.
+const MAX_RESPONSE_BYTES: u64 = 512 << 20;
+/// The length that announces a u64 with the true length.
+const EXTENDED_LENGTH: u32 = u32::MAX;
 /// Maximum number of body bytes that are copied into the header's buffer, so that both go out in
 /// one write. Copying a whole Raft snapshot would stall the thread.
 const MAX_COPIED_BYTES: usize = 64 << 10;
@@ -54,18 +58,38 @@ struct Message<const HEAD: usize> {
     body: Vec<u8>,
 }
 
+fn put_length(length: usize, out: &mut Vec<u8>) {
+    let short = u32::try_from(length).unwrap_or(EXTENDED_LENGTH);
+    out.extend_from_slice(&short.to_le_bytes());
+
+    if short == EXTENDED_LENGTH {
+        out.extend_from_slice(&(length as u64).to_le_bytes());
+    }
+}
+
+async fn read_length(stream: &mut (impl AsyncRead + Unpin), max_bytes: u64) -> io::Result<u64> {
+    let mut length = u64::from(stream.read_u32_le().await?);
+    if length == u64::from(EXTENDED_LENGTH) && length <= max_bytes {
+        length = stream.read_u64_le().await?;
+    }
+
+    if length > max_bytes {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "a message is too long"));
+    }
+    Ok(length)
+}
+
 async fn send<const HEAD: usize>(
     stream: &mut (impl AsyncWrite + Unpin),
     head: [u8; HEAD],
     body: &[u8],
 ) -> io::Result<()> {
-    let length = u32::try_from(body.len()).ok().filter(|length| *length <= MAX_LEN);
-    let length = length.ok_or(io::ErrorKind::InvalidInput)?;
     let (first, rest) = body.split_at(body.len().min(MAX_COPIED_BYTES));
     let mut message = Vec::with_capacity(4 + HEAD + first.len());
-    message.extend_from_slice(&length.to_le_bytes());
+    put_length(body.len(), &mut message);
     message.extend_from_slice(&head);
     message.extend_from_slice(first);
+
     stream.write_all(&message).await?;
     stream.write_all(rest).await?;
     stream.flush().await
@@ -73,18 +97,16 @@ async fn send<const HEAD: usize>(
 
 async fn receive<const HEAD: usize>(
     stream: &mut (impl AsyncRead + Unpin),
-    longest: u32,
+    max_bytes: u64,
 ) -> io::Result<Message<HEAD>> {
-    let length = stream.read_u32_le().await?;
-    if length > longest {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "a message is too long"));
-    }
+    let length = read_length(stream, max_bytes).await?;
     let mut head = [0; HEAD];
     stream.read_exact(&mut head).await?;
+
     // Grow with the input instead of reserving for an untrusted length.
     let mut body = Vec::new();
-    stream.take(u64::from(length)).read_to_end(&mut body).await?;
-    if body.len() != length as usize {
+    stream.take(length).read_to_end(&mut body).await?;
+    if body.len() as u64 != length {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
     Ok(Message { head, body })

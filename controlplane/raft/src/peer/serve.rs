@@ -14,7 +14,7 @@ use tokio_rustls::TlsAcceptor;
 use super::certificate::node_of;
 use super::link::read_preface;
 use super::tls::Endpoint;
-use super::{MAX_LEN, light, receive, send};
+use super::{light, receive, send};
 use crate::NodeId;
 
 const LOG_TARGET: &str = "controlplane::peer::serve";
@@ -22,7 +22,7 @@ const LOG_TARGET: &str = "controlplane::peer::serve";
 /// Timeout of the handshake, and of a request from a client without a certificate.
 const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum request size from a client without a certificate.
-const MAX_UNAUTHENTICATED_BYTES: u32 = 4 << 10;
+const MAX_UNAUTHENTICATED_BYTES: u64 = 4 << 10;
 /// Maximum concurrent connections. Each other node opens a few.
 const MAX_CONNECTIONS: usize = 1_024;
 /// Delay after a failed `accept`.
@@ -123,7 +123,7 @@ async fn converse(
     let caller = Caller { node, from, reached };
     loop {
         let request = match node {
-            Some(_) => receive::<2>(&mut stream, MAX_LEN).await?,
+            Some(_) => receive::<2>(&mut stream, u64::MAX).await?,
             None => {
                 let request = receive::<2>(&mut stream, MAX_UNAUTHENTICATED_BYTES);
                 tokio::time::timeout(UNAUTHENTICATED_TIMEOUT, request).await??

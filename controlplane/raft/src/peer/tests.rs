@@ -133,3 +133,20 @@ fn an_abandoned_raft_call_still_connects_and_is_delivered() {
         assert_eq!(tokio::time::timeout(LIMIT, received.recv()).await.unwrap().unwrap(), b"vote");
     });
 }
+
+#[tokio::test]
+async fn only_the_receiver_limits_the_length_of_a_message() {
+    let boundary = u32::MAX as usize;
+
+    for (length, encoded_bytes) in
+        [(600 << 20, 4), (boundary - 1, 4), (boundary, 12), (5 << 30, 12)]
+    {
+        let mut encoded = Vec::new();
+        put_length(length, &mut encoded);
+        assert_eq!(encoded.len(), encoded_bytes);
+        assert_eq!(read_length(&mut &encoded[..], u64::MAX).await.unwrap(), length as u64);
+
+        let limited = read_length(&mut &encoded[..4], MAX_RESPONSE_BYTES).await;
+        assert_eq!(limited.unwrap_err().kind(), io::ErrorKind::InvalidData);
+    }
+}
