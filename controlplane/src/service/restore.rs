@@ -1,13 +1,11 @@
 //! Restores a backup of the control state. The running cluster keeps its replication and its pairing.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use documents::configuration::plan::{PlanError, plan_documents};
 use documents::configuration::{AuditEntry, ConfigState, Writer};
 use documents::resources::Key;
-use documents::schedule::JobName;
 use jobs::JobError;
 
 use super::backup::unavailable;
@@ -91,7 +89,7 @@ impl ControlPlane {
             return self.restore_configuration(writer, backup);
         }
 
-        match self.notify_scheduler(backup, &backup.paused, false) {
+        match self.notify_scheduler(backup, false) {
             Err(JobError { status: 501, .. }) => {
                 let mut written = self.restore_configuration(writer, backup)?;
                 let text = "an older release schedules jobs, and restores neither pauses nor fencing tokens";
@@ -101,25 +99,20 @@ impl ControlPlane {
             notified => notified.map_err(unavailable)?,
         }
 
-        let restored = self.restore_configuration(writer, backup);
-        let paused = if restored.is_ok() { &backup.paused } else { &BTreeSet::new() };
-        let notified = self.notify_scheduler(backup, paused, true);
-        restored.and_then(|written| notified.map(|()| written).map_err(unavailable))
+        // The pauses of new jobs outlast an error, since a change that timed out may still commit.
+        let written = self.restore_configuration(writer, backup)?;
+        self.notify_scheduler(backup, true).map_err(unavailable)?;
+        Ok(written)
     }
 
     /// Tells the scheduler of a restore. It does not respond while it loads jobs, which for a large
     /// graph takes longer than the timeout of a call.
-    fn notify_scheduler(
-        &self,
-        backup: &Backup,
-        paused: &BTreeSet<JobName>,
-        is_applied: bool,
-    ) -> Result<(), JobError> {
+    fn notify_scheduler(&self, backup: &Backup, is_applied: bool) -> Result<(), JobError> {
         let jobs = self.known().documents().jobs().len();
         let deadline = Instant::now() + LOAD_TIME_PER_JOB.mul_f64(jobs as f64);
 
         loop {
-            match self.jobs.restore(backup.at_ms, paused.clone(), is_applied) {
+            match self.jobs.restore(backup.at_ms, backup.paused.clone(), is_applied) {
                 Err(JobError { status: 503, .. }) if Instant::now() < deadline => {
                     std::thread::sleep(RETRY_DELAY);
                 }

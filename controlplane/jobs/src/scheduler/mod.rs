@@ -342,7 +342,6 @@ impl Scheduler {
 
         let tables = self.timetables.iter_mut().zip(checks);
         tables.for_each(|(table, checks)| table.insert_all(checks));
-        self.apply_pending_pauses(now);
         if !returned.is_empty() {
             // The tasks of an absent job neither expire nor are reviewed.
             self.begin_review();

@@ -10,9 +10,6 @@ use serde::{Deserialize, Serialize};
 use super::Scheduler;
 use crate::state::{Change, FencingToken};
 
-/// How long the scheduler waits for a job that a restored backup marks as paused to appear, so that
-/// it can pause the job. The job documents are normally restored within seconds.
-const PENDING: SignedDuration = SignedDuration::from_mins(5);
 /// The time after a step of a restore from which its absent jobs are reported.
 const MAX_STEP_INTERVAL: SignedDuration = SignedDuration::from_secs(20);
 
@@ -31,9 +28,6 @@ pub(crate) struct Restore {
 /// What waits for the job documents of a backup.
 #[derive(Debug, Default)]
 pub(super) struct PendingRestore {
-    /// The jobs that must be paused as soon as their documents are restored.
-    paused: BTreeSet<JobName>,
-    since: Timestamp,
     /// The latest step of a restore whose jobs are absent only until their documents arrive.
     last_step: Option<Timestamp>,
 }
@@ -61,45 +55,70 @@ impl Scheduler {
     /// Raises the fencing token counter above any token issued before the backup, and pauses the
     /// jobs that were paused in it. Called once before and once after the job documents are
     /// restored.
+    ///
+    /// A job without a document is stored as absent and paused. So it stays paused however late its
+    /// document is committed, and whichever node schedules by then.
     pub(crate) fn restore(&mut self, restore: Restore, now: Timestamp) {
         let Restore { at_ms, paused, is_applied } = restore;
         let now_ms = u64::try_from(now.as_millisecond()).unwrap_or(0);
         self.record(self.model.state.skip_tokens(token_floor(at_ms.max(now_ms))));
-        let state = &self.model.state;
-        let is_new = |job: &JobName| state.job(job).is_none() || state.is_absent(job);
-        let jobs = paused.into_iter().filter(|job| is_applied || is_new(job));
-        self.pending_restore.paused = jobs.collect();
-        self.pending_restore.since = now;
+
         if self.pending_restore.last_step.is_some() {
             self.pending_restore.expect_documents(now);
         }
 
-        self.apply_pending_pauses(now);
-        self.requeue_waiting();
-    }
+        for job in paused {
+            if self.model.state.job(&job).is_none() {
+                self.keep_as_absent(&job, now);
+            }
 
-    pub(super) fn apply_pending_pauses(&mut self, now: Timestamp) {
-        let jobs = std::mem::take(&mut self.pending_restore.paused);
-        if now.duration_since(self.pending_restore.since) > PENDING {
-            return;
-        }
-        let (known, jobs): (BTreeSet<_>, _) =
-            jobs.into_iter().partition(|job| self.model.state.job(job).is_some());
-        self.pending_restore.paused = jobs;
-
-        // A restore in pages names the same jobs with each page.
-        for job in known {
-            if self.model.state.job(&job).is_some_and(|record| !record.paused) {
+            // A restore in pages names the same jobs with each page.
+            let state = &self.model.state;
+            let is_paused = state.job(&job).is_some_and(|record| record.paused);
+            if !is_paused && (is_applied || state.is_absent(&job)) {
                 self.record(Change::Pause(job));
             }
         }
+        self.requeue_waiting();
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use documents::load_text;
+
     use super::*;
     use crate::State;
+
+    #[test]
+    fn a_pause_waits_for_its_document_across_a_change_of_the_scheduler() {
+        let start = Timestamp::UNIX_EPOCH;
+        let job = |name: &str| {
+            format!(
+                "---\napiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {{name: {name}}}\n\
+                 spec: {{http: {{url: 'http://a/'}}, schedule: '@every 1s'}}\n"
+            )
+        };
+        let jobs = |text: &str| load_text("a.yaml", text, 1).unwrap().jobs;
+        let restore = |is_applied| Restore {
+            at_ms: 0,
+            paused: ["old".into(), "new".into()].into(),
+            is_applied,
+        };
+        let is_paused = |scheduler: &Scheduler, job| scheduler.state().job(job).unwrap().paused;
+
+        let mut first = Scheduler::new(State::default(), jobs(&job("old")), 1, start);
+        first.restore(restore(false), start);
+
+        let late = start + SignedDuration::from_hours(1);
+        let mut second = Scheduler::new(first.state().clone(), jobs(&job("old")), 1, late);
+        second.set_jobs(jobs(&(job("old") + &job("new"))), 2, late);
+        assert!(is_paused(&second, "new") && !second.state().is_absent("new"));
+        assert!(!is_paused(&second, "old"));
+
+        second.restore(restore(true), late);
+        assert!(is_paused(&second, "old"));
+    }
 
     #[test]
     fn each_page_extends_the_wait_for_documents_even_after_a_slow_one() {

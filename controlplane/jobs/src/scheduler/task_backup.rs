@@ -286,8 +286,9 @@ impl Scheduler {
         }
     }
 
-    /// Lets tasks wait for the document of their job, which is restored after them, or from a file.
-    fn keep_as_absent(&mut self, job: &JobName, now: Timestamp) {
+    /// Lets tasks or a pause wait for the document of their job, which is restored after them, or
+    /// from a file.
+    pub(super) fn keep_as_absent(&mut self, job: &JobName, now: Timestamp) {
         let record = self.model.state.job(job).unwrap_or_else(|| JobRecord::new(now, 0));
         let absent_hours = record.absent_hours.or(Some(0));
 
