@@ -11,17 +11,17 @@ use raft::peer::time_for;
 use serde::{Deserialize, Serialize};
 
 use super::ClusterError;
-use super::features::Feature;
+use super::features::{Feature, FeatureError};
 use super::machine::{Command, Response};
 use super::member::Member;
 
 /// Size of the largest command that is sent whole. Parts raise the feature level, which an
 /// ordinary `apply` must not do.
-const MAX_WHOLE_BYTES: usize = 128 << 20;
+const MAX_WHOLE_BYTES: usize = if cfg!(test) { 8 << 10 } else { 128 << 20 };
 /// Size of a part. With the escapes of JSON, its entry has at most twice as much.
-const PART_BYTES: usize = 32 << 20;
+const PART_BYTES: usize = if cfg!(test) { 2 << 10 } else { 32 << 20 };
 
-const COMMAND_PARTS: Feature = Feature { name: "a change in several entries", level: 8 };
+const COMMAND_PARTS: Feature = Feature { name: "a change of more than 128 MiB", level: 8 };
 
 /// A part of the JSON of a [`Command`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -47,7 +47,7 @@ pub(super) enum Assembly {
     Incomplete,
     /// The JSON of the whole command.
     Complete(String),
-    /// The earlier parts are gone, because another change came between.
+    /// The earlier parts are gone: the command has run, or another change came between.
     Superseded,
 }
 
@@ -75,8 +75,8 @@ impl PartialCommand {
     }
 }
 
-/// Divides `json` into parts of about equal size. A short last part would get too short a timeout
-/// for running the whole command.
+/// Divides `json` into parts of about equal size. A short last part would run the whole command on
+/// the thread that sends heartbeats.
 fn divide(json: &str, id: u64, max_bytes: usize) -> impl Iterator<Item = CommandPart> {
     let count = json.len().div_ceil(max_bytes);
     let part_bytes = json.len().div_ceil(count);
@@ -102,30 +102,43 @@ impl Member {
         let json = json.map_err(|error| ClusterError::Failed(error.to_string()))?;
         drop(command);
 
-        let is_divided = json.len() > MAX_WHOLE_BYTES && self.enable_feature(COMMAND_PARTS).await;
-        let response = match is_divided {
-            true => self.commit_parts(&json).await?,
-            false => self.commit_encoded(json.as_bytes()).await?,
+        let response = match json.len() > MAX_WHOLE_BYTES {
+            true => self.commit_parts(&json, base).await?,
+            false => self.commit_encoded(json.as_bytes(), json.len()).await?,
         };
 
-        let mut replicated = self.replicated.clone();
-        let applied = replicated.wait_for(|state| state.configuration.revision() > base);
-        let _ = tokio::time::timeout(time_for(json.len()), applied).await;
+        // Both say that a later revision is committed, so the wait ends as soon as it is applied.
+        if matches!(response, Response::Revision(_) | Response::Stale) {
+            let mut replicated = self.replicated.clone();
+            let applied = replicated.wait_for(|state| state.configuration.revision() > base);
+            let _ = tokio::time::timeout(time_for(json.len()), applied).await;
+        }
         Ok(response)
     }
 
-    async fn commit_parts(&self, json: &str) -> Result<Response, ClusterError> {
-        let mut response = Response::Done;
+    async fn commit_parts(&self, json: &str, base: u64) -> Result<Response, ClusterError> {
+        self.require_feature(COMMAND_PARTS).await.map_err(|error| match error {
+            FeatureError::Cluster(error) => error,
+            error => ClusterError::Failed(error.to_string()),
+        })?;
 
         for part in divide(json, random(), PART_BYTES) {
-            if response != Response::Done {
-                return Err(ClusterError::Failed(
-                    "another change has interfered; try again".into(),
-                ));
+            let is_last = part.is_last;
+            let work_bytes = if is_last { json.len() } else { part.text.len() };
+            let entry = serde_json::to_vec(&Command::Part(part));
+            let entry = entry.map_err(|error| ClusterError::Failed(error.to_string()))?;
+
+            match self.commit_encoded(&entry, work_bytes).await? {
+                Response::Done if !is_last => {}
+                // The later revision may be this command's, if its last part was committed twice.
+                Response::Superseded(revision) if is_last && revision > base => {
+                    return Ok(Response::Stale);
+                }
+                Response::Superseded(_) => break,
+                response => return Ok(response),
             }
-            response = self.commit_with_retry(&Command::Part(part)).await?;
         }
-        Ok(response)
+        Err(ClusterError::Failed("another change has interfered; try again".into()))
     }
 }
 
@@ -188,7 +201,7 @@ mod tests {
         }
 
         assert_eq!(apply(&mut machine, last), Response::Revision(1));
-        assert_eq!(apply(&mut machine, last), Response::Stale);
+        assert_eq!(apply(&mut machine, last), Response::Superseded(1));
         assert_eq!(snapshot(&machine), snapshot_after(&write("a")));
     }
 
@@ -196,13 +209,20 @@ mod tests {
     fn the_next_change_drops_abandoned_parts() {
         let abandoned = parts(1, &write("a"));
 
-        for next in [vec![write("b")], parts(2, &write("b"))] {
+        let (mut source, state) = ConfigMachine::new(None);
+        apply(&mut source, &write("b"));
+        let adopt = Command::Adopt((*state.borrow().configuration).clone());
+
+        for next in [vec![write("b")], parts(2, &write("b")), vec![adopt]] {
             let mut machine = ConfigMachine::new(None).0;
             apply(&mut machine, &abandoned[0]);
 
             for command in &next {
-                assert_ne!(apply(&mut machine, command), Response::Stale);
-                assert_eq!(apply(&mut machine, &abandoned[1]), Response::Stale);
+                let revision = match apply(&mut machine, command) {
+                    Response::Revision(revision) => revision,
+                    _ => 0,
+                };
+                assert_eq!(apply(&mut machine, &abandoned[1]), Response::Superseded(revision));
             }
             assert_eq!(snapshot(&machine), snapshot_after(&write("b")));
         }

@@ -80,6 +80,8 @@ pub(super) enum Response {
     Revision(u64),
     /// The change conflicts with one that was committed first.
     Stale,
+    /// The earlier parts of a command are gone. The configuration has this revision.
+    Superseded(u64),
     /// The new node's ID.
     Node(NodeId),
     /// The command succeeded and has no result.
@@ -266,13 +268,14 @@ impl ConfigMachine {
             Command::Adopt(configuration) => {
                 if state.configuration.revision() == 0 {
                     state.configuration = configuration.into();
+                    state.partial_command = PartialCommand::default();
                 }
                 Response::Revision(state.configuration.revision())
             }
             Command::Part(part) => match state.partial_command.add(part) {
                 Assembly::Incomplete => Response::Done,
                 Assembly::Complete(json) => self.run_encoded(json.as_bytes()),
-                Assembly::Superseded => Response::Stale,
+                Assembly::Superseded => Response::Superseded(state.configuration.revision()),
             },
             Command::Inherit(inheritance) => state.inherit(inheritance),
             Command::NewNode => Response::Node(state.allocate_node()),

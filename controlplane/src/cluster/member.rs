@@ -238,15 +238,19 @@ impl Member {
 
     /// Commits a command through Raft, forwarding it to the leader if necessary.
     pub(super) async fn decide(&self, command: &Command) -> Result<Response, ProposeError> {
-        self.decide_bytes(&encoded(command)?).await
+        self.decide_bytes(&encoded(command)?, TIMEOUT).await
     }
 
-    async fn decide_bytes(&self, command: &[u8]) -> Result<Response, ProposeError> {
+    async fn decide_bytes(
+        &self,
+        command: &[u8],
+        forward_timeout: Duration,
+    ) -> Result<Response, ProposeError> {
         let text = |error: serde_json::Error| ProposeError::Failed(error.to_string());
         match self.group.propose_to_majority(command.to_vec()).await {
             Ok(response) => serde_json::from_slice(&response).map_err(text),
             Err(ProposeError::Elsewhere(node, address)) => {
-                let response = self.call((node, &address), DECIDE, command, TIMEOUT).await;
+                let response = self.call((node, &address), DECIDE, command, forward_timeout).await;
                 // The node may just have lost its leadership.
                 response.map_err(|_| ProposeError::NoLeader)
             }
@@ -261,19 +265,27 @@ impl Member {
         command: &Command,
     ) -> Result<Response, ClusterError> {
         let command = encoded(command).map_err(|error| ClusterError::Failed(error.to_string()))?;
-        self.commit_encoded(&command).await
+        self.commit_encoded(&command, command.len()).await
     }
 
-    /// Like [`Self::commit_with_retry`], for the JSON of a command.
-    pub(super) async fn commit_encoded(&self, command: &[u8]) -> Result<Response, ClusterError> {
-        let end = Instant::now() + TIMEOUT + time_for(command.len());
+    /// Like [`Self::commit_with_retry`], for the JSON of a command. The timeout grows with
+    /// `work_bytes`, the size of the change that the command runs.
+    pub(super) async fn commit_encoded(
+        &self,
+        command: &[u8],
+        work_bytes: usize,
+    ) -> Result<Response, ClusterError> {
+        // A call adds the time for its own body.
+        let timeout = TIMEOUT + time_for(work_bytes.saturating_sub(command.len()));
+        let end = Instant::now() + timeout + time_for(command.len());
+
         while Instant::now() < end {
             let status = self.group.status();
             // An isolated leader would append the command to its log, where it could commit later
             // although the caller got an error.
             let is_cut_off = status.leader == Some(self.id()) && !self.leads(&status);
             if !is_cut_off {
-                match tokio::time::timeout_at(end, self.decide_bytes(command)).await {
+                match tokio::time::timeout_at(end, self.decide_bytes(command, timeout)).await {
                     Ok(Ok(response)) => return Ok(response),
                     Ok(Err(ProposeError::Failed(reason))) => {
                         return Err(ClusterError::Failed(reason));

@@ -505,6 +505,8 @@ fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::{Duration, Instant};
+
     use super::*;
     use crate::api::AdminToken;
     use crate::cluster::Saved;
@@ -529,12 +531,12 @@ mod tests {
         }
     }
 
-    fn control(path: &Path) -> ControlPlane {
+    fn control(path: &Path, peer: PeerOptions) -> ControlPlane {
         let jobs = JobService::new(ServiceOptions {
-            directory: None,
+            directory: Some(path.into()),
             protected_paths: Vec::new(),
             offer: Offer::default(),
-            worker_timeout: std::time::Duration::from_secs(10),
+            worker_timeout: Duration::from_secs(10),
             worker_outage_factor: 3,
             trusted: Arc::new(|| Err("nobody".into())),
             starts_nothing: true,
@@ -544,8 +546,75 @@ mod tests {
         });
         let token = AdminToken::open(path, "0123456789abcdef0123456789abcdef").expect("a token");
         let home = Home::Directory { path: path.into(), token };
-        let (peer, state) = (PeerOptions::default(), Arc::default());
+        let state = Arc::default();
         ControlPlane::new(Arc::default(), home, peer, state, Arc::new(Silent), Arc::new(jobs))
+    }
+
+    /// Repeats `attempt`, which an election on a busy machine can make fail.
+    fn eventually<T, E: fmt::Debug>(attempt: impl Fn() -> Result<T, E>) -> T {
+        let deadline = Instant::now() + Duration::from_secs(120);
+
+        loop {
+            match attempt() {
+                Ok(value) => return value,
+                Err(error) => assert!(Instant::now() < deadline, "{error:?}"),
+            }
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+
+    /// In tests, a change of a few kilobytes already takes several Raft entries.
+    #[test]
+    fn a_follower_commits_large_changes_in_parts() {
+        let root = std::env::temp_dir().join(format!("corelane-parts-{}", random()));
+        let writer = Writer::default();
+        let node = |name: &str, join: Option<&str>| {
+            let path = root.join(name);
+            std::fs::create_dir_all(&path).unwrap();
+
+            let address = "127.0.0.1:0".parse().ok();
+            let join = join.map(|token| token.parse().unwrap());
+            Arc::new(control(&path, PeerOptions { address, join, ..PeerOptions::default() }))
+        };
+        let services = |port: u16| {
+            let service = |number| {
+                format!(
+                    "---\napiVersion: v1\nkind: Service\nmetadata: {{name: s{number}}}\n\
+                     spec: {{ports: [{{port: {port}}}]}}\n"
+                )
+            };
+            let file = SourceText { name: "a.yaml".into(), text: (0..100).map(service).collect() };
+            ApplyRequest { files: vec![file], dry_run: false }
+        };
+
+        let source = node("source", None);
+        source.apply(&writer, &services(80)).unwrap();
+
+        let leader = node("leader", None);
+        let token = eventually(|| leader.invite(&writer)).join;
+        let follower = node("follower", Some(&token));
+        eventually(|| follower.start());
+
+        let await_leader = |revision: u64| {
+            eventually(|| (leader.known().revision() == revision).then_some(()).ok_or("behind"));
+            assert_eq!(leader.known().documents(), source.known().documents());
+        };
+        let entries = || leader.cluster.get().unwrap().config_group().1.status().last_index;
+
+        let before = entries();
+        eventually(|| follower.adopt(&source.known()));
+        await_leader(1);
+        assert!(entries() >= before + 8);
+
+        source.apply(&writer, &services(81)).unwrap();
+        let before = entries();
+        eventually(|| follower.apply(&writer, &services(81)));
+        await_leader(2);
+        assert!(entries() >= before + 8);
+
+        follower.release();
+        leader.release();
+        std::fs::remove_dir_all(root).unwrap();
     }
 
     /// The admin port opens before a cluster member has loaded its cache and contacted the cluster.
@@ -560,7 +629,7 @@ mod tests {
         let request = || ApplyRequest { files: vec![file.clone()], dry_run: false };
         let writer = Writer::default();
 
-        let alone = control(&path);
+        let alone = control(&path, PeerOptions::default());
         assert_eq!(alone.status().nodes[0].role, "alone");
         assert_eq!(alone.apply(&writer, &request()).expect("it is alone").revision, 1);
 
@@ -574,7 +643,7 @@ mod tests {
         let (listen, address) = (([127, 0, 0, 1], 0).into(), "127.0.0.1:7900".into());
         let saved = Saved { identity, listen, address, trust: 0, host: None, proxy_only: false };
         Files::new(&path).and_then(|files| files.save(&saved)).expect("saved");
-        let member = control(&path);
+        let member = control(&path, PeerOptions::default());
         assert_eq!(member.status().nodes[0].role, "starting");
         let refused = member.apply(&writer, &request()).expect_err("others would not know");
         assert!(matches!(refused, WriteError::Unavailable(reason) if reason.contains("try again")));
