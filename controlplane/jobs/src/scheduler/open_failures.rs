@@ -196,16 +196,19 @@ impl Scheduler {
             health.dropped.insert(job.to_string(), cause);
         }
 
-        health.dropped_total = self.describe_all_dropped();
+        health.dropped_total = self.describe_all_dropped(health.dropped.len());
 
         self.add_task_problems(&mut health);
         health
     }
 
-    /// The dropped runs of all jobs together, where the reports of single jobs do not show them.
-    fn describe_all_dropped(&self) -> Option<String> {
-        let jobs = self.model.state.starved_jobs().len();
-        let unlisted = || (jobs > MAX_LISTED).then(|| format!("runs of {jobs} jobs"));
+    /// The dropped runs of all jobs together, where the list of the `reported_jobs` hides them.
+    fn describe_all_dropped(&self, reported_jobs: usize) -> Option<String> {
+        let unlisted = || match reported_jobs {
+            ..=MAX_LISTED => None,
+            MAX_REPORTED.. => Some(format!("runs of at least {reported_jobs} jobs")),
+            _ => Some(format!("runs of {reported_jobs} jobs")),
+        };
 
         self.drop_streak.describe(self.clock).or_else(unlisted)
     }

@@ -174,7 +174,16 @@ fn many_jobs_with_dropped_runs_have_a_total() {
     harness.after(10);
     harness.end("long", Succeeded);
 
-    assert_eq!(harness.scheduler.health().dropped_total.unwrap(), "runs of 150 jobs");
+    assert_eq!(harness.scheduler.health().dropped_total.unwrap(), "runs of at least 100 jobs");
+
+    let mut total_after_pausing = |numbers: std::ops::Range<u32>| {
+        for number in numbers {
+            harness.scheduler.pause(&format!("report-{number}"), true).unwrap();
+        }
+        harness.scheduler.health().dropped_total
+    };
+    assert_eq!(total_after_pausing(0..120).unwrap(), "runs of 30 jobs");
+    assert_eq!(total_after_pausing(120..130), None);
 }
 
 #[test]
