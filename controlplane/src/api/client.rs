@@ -24,7 +24,10 @@ use crate::api::{USER_HEADER, read_token};
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Response timeout of the [`TRANSFERS`], whose work grows with the number of jobs.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(600);
-const TRANSFERS: [&str; 4] = [
+const TRANSFERS: [&str; 7] = [
+    "/api/v1/apply",
+    "/api/v1/delete",
+    "/api/v1/rollback",
     "/api/v1/cluster/backup",
     "/api/v1/cluster/restore",
     "/api/v1/cluster/restore/pages",

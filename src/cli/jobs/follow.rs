@@ -52,7 +52,7 @@ pub(crate) fn logs(
         None => what.parse().map_err(|_| format!("expected a run or a job, not '{what}'"))?,
     };
     if let Some(job) = job {
-        report_failed_tasks(job, run, &client)?;
+        report_failed_tasks(job, run, &client);
     }
 
     let is_alone = attempt.is_some();
@@ -60,8 +60,10 @@ pub(crate) fn logs(
 }
 
 /// Keeps the output of a queue's latest run from hiding that other tasks have failed.
-fn report_failed_tasks(job: &str, run: u64, client: &Client) -> Result<(), String> {
-    let tasks = job_of(job, client)?.and_then(|status| status.tasks);
+fn report_failed_tasks(job: &str, run: u64, client: &Client) {
+    // This is only a hint, so an error must not withhold the output.
+    let status = job_of(job, client).ok().flatten();
+    let tasks = status.and_then(|status| status.tasks);
 
     if let Some(failed @ 1..) = tasks.map(|tasks| tasks.failed) {
         report(&format!(
@@ -69,7 +71,6 @@ fn report_failed_tasks(job: &str, run: u64, client: &Client) -> Result<(), Strin
              {job} --state failed` lists their runs"
         ));
     }
-    Ok(())
 }
 
 /// Runs `corelane job run --wait`. Fails unless all runs succeed; with `is_pipeline`, all steps.
