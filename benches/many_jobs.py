@@ -7,6 +7,7 @@ cost      Reports the CPU time of a scheduled run and of a task, once their hist
 
 import argparse
 import json
+import re
 import resource
 import shutil
 import socket
@@ -92,7 +93,6 @@ class Node(ExitStack):
     def apply(self, names: list[str], spec: dict[str, object]) -> None:
         job = {"apiVersion": "corelane.dev/v1", "kind": "ScheduledJob", "spec": spec}
         documents = (json.dumps({**job, "metadata": {"name": name}}) for name in names)
-        # `corelane apply` would give up after a minute.
         self.request("/api/v1/apply", {"files": [{"name": "jobs.yaml", "text": "\n---\n".join(documents)}]})
 
     def metric(self, name: str) -> int:
@@ -100,11 +100,17 @@ class Node(ExitStack):
         return int(text.split(f"\n{name} ")[1].split()[0])
 
     def successes(self) -> int:
-        return self.metric('corelane_job_ended_total{ending="Succeeded"}')
+        """The number of successful runs. Other endings invalidate a measurement."""
+        endings = self.endings()
+        successes = endings.pop("Succeeded")
+        if any(endings.values()):
+            raise RuntimeError(f"runs have not succeeded: {endings}")
+        return successes
 
-    def ended_runs(self) -> int:
-        lines = self.request("/metrics").decode().splitlines()
-        return sum(int(line.split()[-1]) for line in lines if line.startswith("corelane_job_ended_total{"))
+    def endings(self) -> dict[str, int]:
+        text = self.request("/metrics").decode()
+        counts = re.findall(r'^corelane_job_ended_total\{ending="(\w+)"\} (\d+)$', text, re.MULTILINE)
+        return {ending: int(count) for ending, count in counts}
 
     def cpu_seconds(self) -> float:
         # The clock that clock_getcpuclockid(3) returns; Python lacks that function.
@@ -144,8 +150,7 @@ def history(node: Node, url: str, options: argparse.Namespace) -> None:
             node.apply(names, {"schedule": schedule, "jitter": f"{jitter}s", "missedRuns": "all", "http": {"url": url}})
             if time.time() > due.timestamp() - RUNS_PER_JOB:
                 raise RuntimeError("the machine is too busy to apply the jobs before they are due")
-        node.wait_until(lambda: node.ended_runs() >= options.jobs * RUNS_PER_JOB, interval=1)
-    print(f"{node.successes()} of {node.ended_runs()} runs have succeeded")
+        node.wait_until(lambda: node.successes() >= options.jobs * RUNS_PER_JOB, interval=1)
 
     sizes = [path.stat().st_size for path in node.data.rglob("*") if path.is_file()]
     print(f"data directory: {len(sizes)} files, {sum(sizes) // MIB} MiB")
