@@ -338,7 +338,14 @@ fn trusting_a_restored_node_is_noticed() {
 #[test]
 fn the_roomiest_replica_that_is_in_sync_bounds_the_keys() {
     let mut world = World::formed(2, Acknowledge::Replicas, 3);
-    let bound = |world: &World| world.machines[0].process.as_ref()?.replicator.roomiest_replica();
+    let bound = |world: &World| {
+        world.machines[0]
+            .process
+            .as_ref()?
+            .replicator
+            .roomiest_replica()
+            .map(|room| room.key_ceiling)
+    };
 
     for (node, key_ceiling) in [(0, 9_000), (1, 1_000), (2, 2_000)] {
         let process = world.machines[node].process.as_mut().unwrap();
