@@ -510,6 +510,8 @@ mod tests {
     use super::*;
     use crate::api::AdminToken;
     use crate::cluster::Saved;
+    use base::file::{FileHeader, FileKind, NodeId, Position};
+    use base::time::UnixMs;
     use documents::resources::SourceText;
     use jobs::{Offer, ServiceOptions};
     use raft::peer::Identity;
@@ -550,6 +552,20 @@ mod tests {
         ControlPlane::new(Arc::default(), home, peer, state, Arc::new(Silent), Arc::new(jobs))
     }
 
+    fn create_data_directory(path: &Path) {
+        let header = FileHeader {
+            kind: FileKind::Node,
+            node: NodeId(random()),
+            salt: 0,
+            first_frame: 0,
+            first_position: Position(0),
+            created: UnixMs(0),
+        };
+
+        std::fs::create_dir_all(path).unwrap();
+        std::fs::write(path.join("node"), header.encode()).unwrap();
+    }
+
     /// Repeats `attempt`, which an election on a busy machine can make fail.
     fn eventually<T, E: fmt::Debug>(attempt: impl Fn() -> Result<T, E>) -> T {
         let deadline = Instant::now() + Duration::from_secs(120);
@@ -570,7 +586,7 @@ mod tests {
         let writer = Writer::default();
         let node = |name: &str, join: Option<&str>| {
             let path = root.join(name);
-            std::fs::create_dir_all(&path).unwrap();
+            create_data_directory(&path);
 
             let address = "127.0.0.1:0".parse().ok();
             let join = join.map(|token| token.parse().unwrap());
