@@ -6,11 +6,11 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::compile::{Conflict, ResolvedRoutes};
-use crate::configuration::ConfigState;
 use crate::configuration::load::{Loaded, Rejected, Sources, finish, read_sources};
+use crate::configuration::{ConfigState, memory};
 use crate::job_index::Jobs;
 use crate::resources::{
-    Diagnostic, DocumentSet, Documents, FileParts, JobDocuments, StoredDocuments,
+    Diagnostic, DocumentSet, Documents, FileParts, JobDocuments, SourceLocation, StoredDocuments,
 };
 
 /// Compiles configurations, reusing the unchanged parts of the previous one.
@@ -21,6 +21,8 @@ pub struct Compiler(Mutex<Kept>);
 #[derive(Debug, Default)]
 struct Kept {
     files: FileParts,
+    /// Whether files have been loaded before. Only a reload may be refused for lack of memory.
+    has_loaded: bool,
     /// Parsed documents of the stored configuration.
     stored: Option<StoredDocuments>,
     routes: ResolvedRoutes,
@@ -54,9 +56,30 @@ impl Compiler {
     /// All errors, together with the warnings.
     pub fn load(&self, sources: &Sources, generation: u64) -> Result<Loaded, Rejected> {
         let kept = &mut *self.kept();
+        let is_reload = std::mem::replace(&mut kept.has_loaded, true);
+        let known = kept.files.known_documents();
+
+        let mut needed_bytes = 0;
+        let mut refusal = None;
+        let read = |name: &str, text: &str, to: &mut Documents| {
+            if is_reload && refusal.is_none() {
+                needed_bytes += known.new_in(text).map(memory::estimate).sum::<usize>();
+                let error = memory::require(needed_bytes).err();
+                refusal =
+                    error.map(|it| Diagnostic::new(&SourceLocation::file(name), it.to_string()));
+            }
+            if refusal.is_none() {
+                kept.files.read(name, text, to);
+            }
+        };
+
         let mut documents = Documents::default();
-        let read = |name: &str, text: &str, to: &mut Documents| kept.files.read(name, text, to);
         let (files, proxy) = read_sources(sources, &mut documents, read);
+        if let Some(error) = refusal {
+            kept.files.abort_round();
+            return Err(Rejected { errors: vec![error], warnings: Vec::new() });
+        }
+
         kept.files.end_round();
         let loaded = finish(&mut documents, files, generation, Some(&mut kept.routes));
         loaded.map(|loaded| Loaded { proxy, ..loaded })

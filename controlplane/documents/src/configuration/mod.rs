@@ -12,6 +12,7 @@ mod audit;
 pub(crate) mod compiler;
 pub(crate) mod load;
 mod loaded_configuration;
+mod memory;
 pub(crate) mod php_site;
 pub mod plan;
 pub(crate) mod proxy_flag;

@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, HashMap};
 use crate::compile::Conflict;
 use crate::configuration::compiler::Compiler;
 use crate::configuration::load::{Rejected, finish};
-use crate::configuration::{ConfigState, DocumentChange};
+use crate::configuration::{ConfigState, DocumentChange, memory};
 use crate::resources::listed::{MASK, has_mask};
 use crate::resources::{
     Diagnostic, Document, DocumentSet, Documents, JOB, Key, ReadOnce, SourceLocation, SourceText,
@@ -40,12 +40,14 @@ pub enum PlanError {
 /// Plans creating or replacing the documents in `sources`.
 ///
 /// # Errors
-/// The documents are invalid, or conflict with the stored ones.
+/// The documents are invalid, conflict with the stored ones, or do not fit into the node's memory.
 pub fn plan_apply(
     compiler: &Compiler,
     state: &ConfigState,
     sources: &[SourceText],
 ) -> Result<Plan, PlanError> {
+    require_memory(sources.iter().map(|source| memory::estimate(&source.text)).sum())?;
+
     let mut read = Documents::default();
     let mut given: Vec<Document> = Vec::new();
     for source in sources {
@@ -124,6 +126,11 @@ pub fn plan_rollback(
             "revision {revision} is not there; there are {oldest} to {newest}"
         )));
     };
+
+    let changed = then.changed_others(state.documents());
+    let returning = changed.into_iter().filter_map(|key| then.get(key));
+    require_memory(returning.map(|document| memory::estimate(&document.text)).sum())?;
+
     plan_documents(compiler, state, &then)
 }
 
@@ -150,6 +157,10 @@ pub fn plan_documents(
 
     check_result(compiler, state, &changes)?;
     Ok(Plan { changes, unchanged: Vec::new(), warnings: Vec::new() })
+}
+
+fn require_memory(bytes: usize) -> Result<(), PlanError> {
+    memory::require(bytes).map_err(|error| PlanError::Conflict(error.to_string()))
 }
 
 /// Checks `metadata.resourceVersion` for optimistic concurrency, as Kubernetes does.

@@ -5,6 +5,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
+use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, OnceLock};
 
 use serde_json::Value as Json;
@@ -163,6 +164,22 @@ pub(crate) struct FileParts {
     now: HashMap<(Arc<str>, u32), FilePart>,
 }
 
+/// The hashes of the texts of cached documents, wherever they were in the files.
+pub(crate) struct KnownDocuments {
+    hasher: RandomState,
+    hashes: HashSet<u64>,
+}
+
+impl KnownDocuments {
+    /// The texts of a file's other documents.
+    pub(crate) fn new_in<'a>(&self, text: &'a str) -> impl Iterator<Item = &'a str> {
+        let parts = parts(text).unwrap_or_else(|| vec![(1, text)]);
+        let texts = parts.into_iter().map(|(_, text)| text);
+
+        texts.filter(|text| !self.hashes.contains(&self.hasher.hash_one(*text)))
+    }
+}
+
 impl FileParts {
     /// Reads a file into `documents`, reusing the cached parse results of unchanged documents.
     pub(crate) fn read(&mut self, file: &str, text: &str, documents: &mut Documents) {
@@ -180,6 +197,19 @@ impl FileParts {
         if documents.count == count {
             documents.warn_of_empty(&name);
         }
+    }
+
+    /// The documents that the files had when they were last loaded.
+    pub(crate) fn known_documents(&self) -> KnownDocuments {
+        let hasher = RandomState::new();
+        let hashes = self.last.values().map(|part| hasher.hash_one(&*part.text)).collect();
+
+        KnownDocuments { hasher, hashes }
+    }
+
+    /// Ends a load that has not read all files, and evicts nothing.
+    pub(crate) fn abort_round(&mut self) {
+        self.last.extend(std::mem::take(&mut self.now));
     }
 
     /// Ends one load of all files, and evicts the cached documents that it did not use.
