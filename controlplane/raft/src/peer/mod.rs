@@ -41,10 +41,11 @@ pub use token::{JoinToken, TokenError};
 
 use std::io;
 
+use base::room::{self, Need};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// Maximum size of a response. The requests of members have no limit, so that every state that a
-/// Raft group has stored can be sent as a snapshot.
+/// Maximum size of a response. A member's request may be longer if the receiver has the memory, so
+/// that every state that a Raft group has stored can be sent as a snapshot.
 const MAX_RESPONSE_BYTES: u64 = 512 << 20;
 /// The length that announces a u64 with the true length.
 const EXTENDED_LENGTH: u32 = u32::MAX;
@@ -75,6 +76,9 @@ async fn read_length(stream: &mut (impl AsyncRead + Unpin), max_bytes: u64) -> i
 
     if length > max_bytes {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "a message is too long"));
+    }
+    if length > MAX_RESPONSE_BYTES && !room::has(Need::Work, length as usize) {
+        return Err(io::ErrorKind::OutOfMemory.into());
     }
     Ok(length)
 }
