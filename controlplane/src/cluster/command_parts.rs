@@ -107,7 +107,7 @@ impl Member {
             false => self.commit_encoded(json.as_bytes(), json.len()).await?,
         };
 
-        // Both say that a later revision is committed, so the wait ends as soon as it is applied.
+        // Only these responses show that a later revision is committed, which ends the wait.
         if matches!(response, Response::Revision(_) | Response::Stale) {
             let mut replicated = self.replicated.clone();
             let applied = replicated.wait_for(|state| state.configuration.revision() > base);

@@ -89,6 +89,9 @@ impl ControlPlane {
             return self.restore_configuration(writer, backup);
         }
 
+        // A backup that this cluster refuses must leave no pauses.
+        self.fit(backup)?;
+
         match self.notify_scheduler(backup, false) {
             Err(JobError { status: 501, .. }) => {
                 let mut written = self.restore_configuration(writer, backup)?;
