@@ -3,6 +3,8 @@
 //! The result equals that of a full compilation: parsed documents and resolved routes are cached,
 //! but the tables are always rebuilt.
 
+use std::collections::HashSet;
+use std::hash::{BuildHasher, RandomState};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::compile::{Conflict, ResolvedRoutes};
@@ -11,6 +13,7 @@ use crate::configuration::{ConfigState, memory};
 use crate::job_index::Jobs;
 use crate::resources::{
     Diagnostic, DocumentSet, Documents, FileParts, JobDocuments, SourceLocation, StoredDocuments,
+    document_texts,
 };
 
 /// Compiles configurations, reusing the unchanged parts of the previous one.
@@ -21,8 +24,10 @@ pub struct Compiler(Mutex<Kept>);
 #[derive(Debug, Default)]
 struct Kept {
     files: FileParts,
-    /// Whether files have been loaded before. Only a reload may be refused for lack of memory.
-    has_loaded: bool,
+    /// The hashes of the documents in the last valid files. `None` before the first load, which is
+    /// never refused for lack of memory.
+    loaded_hashes: Option<HashSet<u64>>,
+    hasher: RandomState,
     /// Parsed documents of the stored configuration.
     stored: Option<StoredDocuments>,
     routes: ResolvedRoutes,
@@ -56,14 +61,21 @@ impl Compiler {
     /// All errors, together with the warnings.
     pub fn load(&self, sources: &Sources, generation: u64) -> Result<Loaded, Rejected> {
         let kept = &mut *self.kept();
-        let is_reload = std::mem::replace(&mut kept.has_loaded, true);
-        let known = kept.files.known_documents();
 
+        let mut hashes = HashSet::new();
         let mut needed_bytes = 0;
         let mut refusal = None;
         let read = |name: &str, text: &str, to: &mut Documents| {
-            if is_reload && refusal.is_none() {
-                needed_bytes += known.new_in(text).map(memory::estimate).sum::<usize>();
+            for document in document_texts(text) {
+                let hash = kept.hasher.hash_one(document);
+                hashes.insert(hash);
+
+                if kept.loaded_hashes.as_ref().is_some_and(|loaded| !loaded.contains(&hash)) {
+                    needed_bytes += memory::estimate(document);
+                }
+            }
+
+            if refusal.is_none() {
                 let error = memory::require(needed_bytes).err();
                 refusal =
                     error.map(|it| Diagnostic::new(&SourceLocation::file(name), it.to_string()));
@@ -81,8 +93,13 @@ impl Compiler {
         }
 
         kept.files.end_round();
-        let loaded = finish(&mut documents, files, generation, Some(&mut kept.routes));
-        loaded.map(|loaded| Loaded { proxy, ..loaded })
+        let loaded = finish(&mut documents, files, generation, Some(&mut kept.routes))?;
+
+        // A running node keeps its documents while its files are empty.
+        if loaded.summary.documents > 0 || kept.loaded_hashes.is_none() {
+            kept.loaded_hashes = Some(hashes);
+        }
+        Ok(Loaded { proxy, ..loaded })
     }
 
     /// Marks the jobs of `state` as valid because this node served them before its restart; parsing

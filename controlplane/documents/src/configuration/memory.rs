@@ -4,8 +4,8 @@ use base::room::{self, Need};
 
 use crate::resources::JOB;
 
-// These cover the measured peak of reading, compiling and serving documents. The shards share the
-// compiled tables, so their number hardly matters.
+// The factors cover the measured peak of reading, compiling and serving documents. The number of
+// shards hardly matters.
 const BYTES_PER_TEXT_BYTE: usize = 10;
 const BYTES_PER_FIELD: usize = 1_280;
 /// Jobs are only validated, and then stored compressed.
@@ -54,7 +54,8 @@ mod tests {
     fn services(names: &[&str]) -> String {
         let service = |name: &&str| {
             format!(
-                "---\napiVersion: v1\nkind: Service\nmetadata: {{name: {name}}}\nspec: {{ports: [{{port: 80}}]}}\n"
+                "---\napiVersion: v1\nkind: Service\nmetadata: {{name: {name}}}\n\
+                 spec: {{ports: [{{port: 80}}]}}\n"
             )
         };
         names.iter().map(service).collect()
@@ -107,6 +108,9 @@ mod tests {
 
         let errors = load(&["a", "b", "c"]).unwrap_err().errors;
         assert!(errors.len() == 1 && errors[0].text.contains("no memory"), "{errors:?}");
+
+        assert!(load(&["[", "b"]).is_err());
+        load(&["a", "b"]).unwrap();
 
         assert_eq!(load(&["b"]).unwrap().summary.documents, 1);
         std::fs::remove_file(file).unwrap();

@@ -5,7 +5,6 @@
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
-use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, OnceLock};
 
 use serde_json::Value as Json;
@@ -164,20 +163,9 @@ pub(crate) struct FileParts {
     now: HashMap<(Arc<str>, u32), FilePart>,
 }
 
-/// The hashes of the texts of cached documents, wherever they were in the files.
-pub(crate) struct KnownDocuments {
-    hasher: RandomState,
-    hashes: HashSet<u64>,
-}
-
-impl KnownDocuments {
-    /// The texts of a file's other documents.
-    pub(crate) fn new_in<'a>(&self, text: &'a str) -> impl Iterator<Item = &'a str> {
-        let parts = parts(text).unwrap_or_else(|| vec![(1, text)]);
-        let texts = parts.into_iter().map(|(_, text)| text);
-
-        texts.filter(|text| !self.hashes.contains(&self.hasher.hash_one(*text)))
-    }
+/// Splits a file into its documents. A file with ambiguous boundaries stays whole.
+pub(crate) fn document_texts(text: &str) -> impl Iterator<Item = &str> {
+    parts(text).unwrap_or_else(|| vec![(1, text)]).into_iter().map(|(_, text)| text)
 }
 
 impl FileParts {
@@ -199,15 +187,7 @@ impl FileParts {
         }
     }
 
-    /// The documents that the files had when they were last loaded.
-    pub(crate) fn known_documents(&self) -> KnownDocuments {
-        let hasher = RandomState::new();
-        let hashes = self.last.values().map(|part| hasher.hash_one(&*part.text)).collect();
-
-        KnownDocuments { hasher, hashes }
-    }
-
-    /// Ends a load that has not read all files, and evicts nothing.
+    /// Ends a load that has not read all files, and keeps the documents of the others.
     pub(crate) fn abort_round(&mut self) {
         self.last.extend(std::mem::take(&mut self.now));
     }
