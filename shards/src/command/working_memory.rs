@@ -36,12 +36,12 @@ pub(super) fn ask(bytes: usize) -> Result<(), CommandError> {
     }
 }
 
-/// Runs a question for room on behalf of a request. A write that cannot add data, such as DEL, may use
+/// Runs a question for room on behalf of a request. A write with [`Flags::ALLOW_FULL`], such as DEL, may use
 /// the reserve, so that a full node can be emptied.
 pub fn with_room_of<T>(spec: Option<&CommandSpec>, ask: impl FnOnce() -> T) -> T {
-    let only_removes = spec.is_some_and(|it| it.flags.has(Flags::ALLOW_FULL));
+    let runs_when_full = spec.is_some_and(|it| it.flags.has(Flags::ALLOW_FULL));
 
-    if only_removes { room::with_reserve(ask) } else { ask() }
+    if runs_when_full { room::with_reserve(ask) } else { ask() }
 }
 
 /// The memory of the copies of a request's large arguments, except for those that its command asks for.

@@ -394,6 +394,7 @@ impl MultiShardOp {
             wall_us: 0,
             started_us: 0,
             no_room: start.scripts.is_some_and(|scripts| scripts.no_room),
+            has_split_write: items.iter().any(OpCommand::is_split_write),
         };
         Self {
             id: start.id,

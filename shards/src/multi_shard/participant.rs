@@ -556,7 +556,9 @@ impl RunningTask {
                 }
                 _ => None,
             };
-            if matches!(&part.work, Work::Command(spec, _) if self.barrier.refuses(spec)) {
+            if matches!(&part.work, Work::Command(spec, _) if self.barrier.refuses(spec))
+                && !self.isolation.has_split_write
+            {
                 self.replies.push(SubReply::Reply(refused(&CommandError::NoRoom, part.protocol)));
                 continue;
             }

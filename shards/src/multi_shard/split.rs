@@ -496,6 +496,11 @@ impl OpCommand {
         }
     }
 
+    /// Whether the command writes on several shards at once.
+    pub(super) fn is_split_write(&self) -> bool {
+        matches!(self, Self::Split(spec, parts, _) if parts.len() > 1 && spec.may_write())
+    }
+
     /// Whether this is a script, whose changes form one journal batch even on a single shard.
     pub(super) fn is_script(&self) -> bool {
         matches!(self, Self::Staged(_, staged) if matches!(**staged, StagedCommand::Script(_)))

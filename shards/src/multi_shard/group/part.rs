@@ -400,7 +400,8 @@ impl Part {
                 args = args.with_key(spec.keys.first as u32, at, hints[n % CHUNK]);
             }
 
-            if head.is_piece() && barrier.refuses(spec) {
+            // The piece of a command on several shards has no name. Refusing it would tear the command.
+            if head.is_piece() && barrier.refuses(spec) && !args.at(0).is_empty() {
                 reply.error(CommandError::NO_ROOM.as_bytes());
             } else if head.is_piece() {
                 let mark = reply.mark();
