@@ -43,7 +43,6 @@ pub(super) struct WritePause;
 
 impl WritePause {
     /// Makes [`pauses_writes`] true until the scan's next step is due.
-    #[allow(clippy::unused_self)] // only a holder, who also ends the pause, may renew it
     pub(super) fn renew(&self) {
         DEADLINE.store(RENEWED, Relaxed);
     }

@@ -67,7 +67,7 @@ impl RequestParser<'_> {
         }
         if let Some(waiting) = &mut self.awaiting_journal
             && spec.flags.has(Flags::WRITE)
-            && (self.holds_removals || spec.flags.has(Flags::DENYOOM))
+            && (self.holds_removals || !spec.flags.has(Flags::ALLOW_FULL))
         {
             conn.awaits_journal = true;
             waiting.push(conn.key);

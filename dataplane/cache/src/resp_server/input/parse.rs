@@ -245,7 +245,7 @@ impl RequestParser<'_> {
 
             if let Some(waiting) = &mut self.awaiting_journal
                 && changes_keys(spec)
-                && (self.holds_removals || !adds_no_data(spec))
+                && (self.holds_removals || !spec.flags.has(Flags::ALLOW_FULL))
             {
                 conn.awaits_journal = true;
                 waiting.push(conn.key);
@@ -346,11 +346,6 @@ fn has_room_for_names(bytes: &[u8], args: &[Span]) -> bool {
 /// not count, since their state is not logged.
 fn changes_keys(spec: &CommandSpec) -> bool {
     spec.may_write() && spec.group != Group::Limits
-}
-
-/// Whether a command is a write that a full node accepts, such as DEL.
-fn adds_no_data(spec: &CommandSpec) -> bool {
-    spec.flags.has(Flags::WRITE) && !spec.flags.has(Flags::DENYOOM)
 }
 
 #[cold]
