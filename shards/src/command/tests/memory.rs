@@ -272,9 +272,9 @@ fn a_small_script_that_has_popped_ends_even_if_the_room_does() {
     client.shard.memory_ceiling = 100 << 20;
     client.shard.publish_memory_usage();
 
-    let script = "return(redis.call('rpush','done',redis.call('lpop','queue'):rep(4)))";
-    let reply = with_source(only_at_first, || client.run_line(&format!("EVAL {script} 0")));
-    assert_eq!(reply, ":1");
+    let script = "return(redis.call('rpush','done',redis.call('lpop','queue'):rep(2)))";
+    let reply = with_source(only_at_first, || client.run_atomically(&format!("EVAL {script} 0")));
+    assert_eq!(reply, "*1 :1");
 }
 
 #[test]
