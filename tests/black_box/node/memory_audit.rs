@@ -68,7 +68,7 @@ fn run(client: &mut Client, pipeline: &str) {
 }
 
 #[test]
-#[ignore = "ci: slow"]
+#[ignore = "all: slow"]
 fn no_long_request_takes_memory_without_asking() {
     let data = Folder(fresh_dir());
     let findings = data.0.join("audit");
