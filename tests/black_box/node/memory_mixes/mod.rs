@@ -137,8 +137,9 @@ impl Container {
     fn restore_limit(&self, mix: &Mix) {
         let limit = mix.mebibytes << 20;
 
+        // The kernel's own memory for the node, such as its page tables, takes over a unit.
         self.expect("the node fits into its limit again", || {
-            self.group.anonymous_bytes() + Room::unit_of(limit) <= limit
+            self.group.anonymous_bytes() + 3 * Room::unit_of(limit) <= limit
         });
         self.group.lower_limit(mix.mebibytes);
 
