@@ -227,4 +227,21 @@ mod tests {
             assert_eq!(snapshot(&machine), snapshot_after(&write("b")));
         }
     }
+
+    /// The sample's first line is a snapshot with the first parts, and each further one is a part.
+    #[test]
+    fn the_parts_that_an_earlier_release_has_stored_are_completed() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released/a714e517/parts.jsonl");
+        let sample = std::fs::read_to_string(path).unwrap();
+        let (stored, entries) = sample.split_once('\n').unwrap();
+
+        let (mut machine, state) = ConfigMachine::new(None);
+        machine.restore(stored.as_bytes()).unwrap();
+        assert_eq!(state.borrow().configuration.revision(), 0);
+
+        for entry in entries.lines() {
+            machine.apply(entry.as_bytes());
+        }
+        assert_eq!(snapshot(&machine), snapshot_after(&write("a")));
+    }
 }
