@@ -25,9 +25,12 @@ const LARGE_BYTES: usize = MIN_UNIT_BYTES as usize / 4;
 pub type Source = fn() -> Option<Room>;
 /// Renews the reading of a [`Source`] if the node could have grown by this many bytes since the last one.
 pub type Refresh = fn(usize);
+/// Returns the free memory of the heap to the system.
+pub type Trim = fn();
 
 static SOURCE: OnceLock<Source> = OnceLock::new();
 static REFRESH: OnceLock<Refresh> = OnceLock::new();
+static TRIM: OnceLock<Trim> = OnceLock::new();
 /// The sum of the [`claim`]s of all threads, and of all [`Reservation`]s.
 static CLAIMED: AtomicUsize = AtomicUsize::new(0);
 
@@ -56,6 +59,8 @@ pub enum Need {
     Work,
     /// The buffers of proxied connections that are open.
     Relay,
+    /// The rest of a script that has written, whose failure would lose data.
+    Completion,
 }
 
 /// A reading of the node's memory.
@@ -86,6 +91,7 @@ impl Room {
             Need::Buffer => 4,
             Need::Keys | Need::Connection | Need::Write => 3,
             Need::Work | Need::Relay => 2,
+            Need::Completion => 1,
         };
 
         let kept = if matches!(need, Need::Spare | Need::Keys) { self.kept_for_copies } else { 0 };
@@ -100,9 +106,21 @@ impl Room {
 }
 
 /// Installs the source of the whole process. Later calls have no effect.
-pub fn set_source(source: Source, refresh: Refresh) {
+pub fn set_source(source: Source, refresh: Refresh, trim: Trim) {
     let _ = SOURCE.set(source);
     let _ = REFRESH.set(refresh);
+    let _ = TRIM.set(trim);
+}
+
+/// Turns memory that has just been freed into room. It stalls the thread for milliseconds, so it is
+/// only for work that would otherwise lose data.
+pub fn reclaim() {
+    if let Some(trim) = TRIM.get()
+        && let Some(refresh) = REFRESH.get()
+    {
+        trim();
+        refresh(0);
+    }
 }
 
 /// Runs `work` with a source for this thread alone, so that a test can cause a shortage.
@@ -148,7 +166,7 @@ pub fn unit() -> usize {
 /// The bytes that are left for `need`.
 pub fn left(need: Need) -> usize {
     let Some(room) = current() else { return usize::MAX };
-    let reserve = usable_reserve(room);
+    let reserve = if need == Need::Completion { 0 } else { usable_reserve(room) };
     let left = usize::try_from(room.above(need).saturating_add_unsigned(reserve)).unwrap_or(0);
 
     // A claim counts twice once its memory is allocated, which is no reason to lose a connection.
@@ -236,6 +254,13 @@ pub fn take(bytes: usize) -> bool {
         }
         None => renew_credit(bytes),
     }
+}
+
+/// Like [`take`], for small growth that is refused only when all work is, and not for the claim of
+/// another thread.
+#[inline]
+pub fn take_unless_exhausted(bytes: usize) -> bool {
+    take(bytes) || !is_exhausted()
 }
 
 /// Like [`has`], for work that cannot stop halfway. For other threads the bytes count as used, until

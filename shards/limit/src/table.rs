@@ -156,7 +156,7 @@ fn are_same(a: &[u8], b: &[u8]) -> bool {
 fn lacks_memory_for(name: BucketName<'_>) -> bool {
     let bytes = 2 * size_of::<BucketEntry>() + name.bytes.len();
 
-    !base::room::take(bytes) && base::room::is_exhausted()
+    !base::room::take_unless_exhausted(bytes)
 }
 
 /// The buckets of one shard.

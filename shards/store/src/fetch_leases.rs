@@ -62,8 +62,7 @@ impl Refreshes {
         }
         self.remove(id);
 
-        let lacks_memory =
-            !base::room::take(LEASE_BYTES + key.bytes.len()) && base::room::is_exhausted();
+        let lacks_memory = !base::room::take_unless_exhausted(LEASE_BYTES + key.bytes.len());
         // Removing up to two for each new lease shrinks the table at a constant cost.
         for _ in 0..2 {
             let Some(&oldest) = self.by_age.values().next() else { break };

@@ -60,7 +60,7 @@ pub(crate) fn install_source(gauge: MemoryGauge) {
     source.measure();
 
     let refresh = |margin| _ = SOURCE.get().map(|source| source.refresh(margin as u64));
-    room::set_source(|| SOURCE.get()?.fresh_room(), refresh);
+    room::set_source(|| SOURCE.get()?.fresh_room(), refresh, dataplane::trim::trim_heap);
 }
 
 impl RoomSource {
