@@ -10,7 +10,7 @@ use std::fmt::Display;
 use std::io::Write;
 use std::ops::Range;
 
-use base::room;
+use base::room::{self, Need};
 use store::pace;
 use store::{Blob, Value};
 
@@ -24,6 +24,33 @@ pub(crate) const LONG_BYTES: usize = 128 << 10;
 /// All of these together must fit into the last two units of the node's memory.
 pub(crate) fn small_work_bytes() -> usize {
     room::unit() / 4
+}
+
+/// Who reads a [`Reply`]. A script copies it into Lua, which takes memory once more.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Recipient {
+    /// A client's connection.
+    #[default]
+    Client,
+    /// A script that has not called a write.
+    Script,
+    /// A script that has called a write, so that its failure may lose data.
+    WritingScript,
+}
+
+impl Recipient {
+    /// Whether work that adds `total_bytes` in all may allocate `bytes` without room.
+    pub(crate) fn may_overdraw(self, total_bytes: usize, bytes: usize) -> bool {
+        total_bytes <= small_work_bytes() || self.may_complete(total_bytes, bytes)
+    }
+
+    /// Like [`Self::may_overdraw`], for the whole unit that a script may add once it has written. Those
+    /// of several shards would together exceed the two units that are left, so none may take the last.
+    pub(crate) fn may_complete(self, total_bytes: usize, bytes: usize) -> bool {
+        self == Self::WritingScript
+            && total_bytes <= room::unit()
+            && room::has(Need::Completion, bytes)
+    }
 }
 
 /// The wire protocol of a client: a RESP version, or a memcached protocol.
@@ -60,6 +87,8 @@ pub struct Reply {
     pub protocol: Protocol,
     /// Whether the reply in progress may be given up for lack of memory.
     pub guard: Guard,
+    /// Who reads the reply.
+    pub recipient: Recipient,
 }
 
 /// Whether a [`Reply`] asks for room. Only code that checks for [`Guard::Cut`] afterwards turns it on,
@@ -71,8 +100,8 @@ pub enum Guard {
     Off,
     /// The reply asks once it is long.
     On,
-    /// The reply asks once it exceeds a unit of the node's memory, so that a small script or
-    /// transaction never fails halfway.
+    /// Like [`Self::On`], but the reply may [overdraw](Recipient::may_overdraw), so that a small script
+    /// or transaction never fails halfway.
     Lenient,
     /// There was no room, and further elements are dropped.
     Cut,
@@ -221,8 +250,10 @@ impl Reply {
 
         if self.guard != Guard::Off {
             let growth = len + pace::growth_copy(&self.bytes, len);
-            let is_exempt =
-                || self.guard == Guard::Lenient && self.bytes.len() + growth < small_work_bytes();
+            let is_exempt = || {
+                self.guard == Guard::Lenient
+                    && self.recipient.may_overdraw(self.bytes.len() + growth, growth)
+            };
 
             let has_room = self.guard != Guard::Cut && (room::take(growth) || is_exempt());
             if !has_room {
@@ -374,6 +405,17 @@ impl Reply {
         self.number(b'$', blob.len() as i64);
         self.blobs.push((self.bytes.len(), blob.clone()));
         self.bytes.extend_from_slice(b"\r\n");
+    }
+
+    /// Appends a bulk string of `len` bytes without those bytes, and returns the offset for them.
+    pub(crate) fn bulk_frame(&mut self, len: usize) -> usize {
+        self.number(b'$', len as i64);
+        let offset = self.bytes.len();
+
+        if self.guard != Guard::Cut {
+            self.bytes.extend_from_slice(b"\r\n");
+        }
+        offset
     }
 
     /// Appends a slice of a stored value as a bulk string. A large one is referenced, not copied.

@@ -70,7 +70,7 @@ impl Shard {
     }
 
     /// Bytes that the node uses. Changes of the current event loop iteration may be missing.
-    pub(super) fn node_memory_estimate(&self) -> u64 {
+    pub(crate) fn node_memory_estimate(&self) -> u64 {
         let own = self.memory_for_limit();
         self.budget.as_ref().map_or(own, |budget| budget.total().max(own))
     }

@@ -55,6 +55,7 @@ mod throttle;
 mod timing;
 mod types;
 mod working_memory;
+mod write_barrier;
 
 pub use access::{caller_of, recheck_transaction};
 pub use args::{Args, OwnedArgs, SendArgs, Span};
@@ -88,8 +89,8 @@ pub use memcached::{Frame, Framer};
 pub use node_api::{ConnStats, NodeApi, NodeInfo, Traffic};
 pub use observers::{Observers, observe_routed};
 pub(crate) use observers::{cacheable_keys, quote_command};
+pub(crate) use operation_parts::{PartOptions, read_piece, run_piece, run_sub_command};
 pub use operation_parts::{count_error_in_transaction, count_operation, refuse_exec, run_local};
-pub(crate) use operation_parts::{read_piece, run_piece, run_sub_command};
 pub use operation_tap::{OperationTap, ScriptCalls};
 pub(crate) use policy::home_of_keys;
 pub use policy::{
@@ -125,11 +126,11 @@ pub use types::blocking::{awaited_keys, awaited_kind, resume_blocked, waits_unti
 pub(crate) use types::keys::copy_options;
 pub(crate) use types::sort;
 pub use types::streams::read::{first_attempt, resolve_first_attempt};
-pub(crate) use working_memory::WriteBarrier;
 pub use working_memory::{
     DISCARDED_REQUEST, incidental_copy_bytes, needs_reservation, reserve_for_operation,
     with_room_of,
 };
+pub(crate) use write_barrier::{KeyUse, WriteBarrier, is_lack_of_memory};
 
 use store::notify::EventClass;
 use store::{Key, pace};

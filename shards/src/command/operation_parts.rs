@@ -12,9 +12,17 @@ use super::{
     NodeApi, RequestPolicy, Shard, events, timing, working_memory,
 };
 use crate::multi_shard::{Started, SubReply};
-use crate::reply::Reply;
+use crate::reply::{Recipient, Reply};
 use crate::session::Session;
 use crate::time::Now;
+
+/// How a command runs as one part of a multi-shard operation.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PartOptions {
+    /// Whether the command must neither block nor yield, because other shards are locked.
+    pub(crate) uninterrupted: bool,
+    pub(crate) recipient: Recipient,
+}
 
 /// Runs a command as one part of a multi-shard operation. The shard where the operation began has
 /// already counted it and done the memory and admission checks.
@@ -24,12 +32,15 @@ pub(crate) fn run_sub_command(
     node: &mut dyn NodeApi,
     spec: &'static CommandSpec,
     args: &Args<'_>,
-    whole: bool,
+    options: PartOptions,
     now: Now,
 ) -> Started {
     base::spend(COMMAND_NS);
 
+    let whole = options.uninterrupted;
     let mut reply = Reply::new(session.protocol);
+    reply.recipient = options.recipient;
+
     let mut context = Context {
         shard,
         session,
@@ -50,7 +61,11 @@ pub(crate) fn run_sub_command(
 
     // The replies of an operation's parts add up.
     let len = reply.bytes.len();
-    let has_room = || room::take(len) || whole && room::with_reserve(|| room::take(len));
+    let has_room = || {
+        room::take(len)
+            || whole && room::with_reserve(|| room::take(len))
+            || options.recipient.may_complete(len, len)
+    };
     if len >= MIN_ASKING_REPLY_BYTES && spec.flags.has(Flags::READONLY) && !has_room() {
         done = Err(CommandError::NoRoom);
     }

@@ -86,7 +86,7 @@ pub fn admit(
     }
 
     let has_room = match spec.flags.has(Flags::DENYOOM) {
-        true => shard.has_room_for(spec, args, now),
+        true => shard.has_room_for(spec, args, now) || shard.has_room_to_move(spec),
         false => !spec.flags.has(Flags::MAY_GROW) || shard.has_room_to_change(args),
     };
     if has_room {

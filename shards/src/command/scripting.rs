@@ -140,6 +140,7 @@ pub fn script_context(shard: &mut Shard, now: Now) -> ScriptContext<'_> {
     ScriptContext {
         scripts: &shard.scripts,
         no_room,
+        allows_moves: no_room && shard.allows_moves(),
         no_writes,
         max_memory,
         replica_room: shard.replica_room(),
@@ -191,11 +192,17 @@ fn max_memory(shard: &Shard, data_bytes: u64) -> usize {
 
 /// The limits and session settings for a script of this client.
 fn limits_of(shard: &Shard, session: &Session, spec: &CommandSpec, no_room: bool) -> Limits {
-    let (no_writes, max_memory) = (no_writes(shard), max_memory(shard, shard.memory_used() as u64));
-    let Session { protocol, db, mode, .. } = *session;
-    let read_only = spec.flags.has(Flags::READONLY);
-    let replica_room = shard.replica_room();
-    Limits { protocol, db, mode, read_only, no_room, no_writes, max_memory, replica_room }
+    Limits {
+        protocol: session.protocol,
+        db: session.db,
+        mode: session.mode,
+        read_only: spec.flags.has(Flags::READONLY),
+        no_room,
+        allows_moves: no_room && shard.allows_moves(),
+        no_writes: no_writes(shard),
+        max_memory: max_memory(shard, shard.memory_used() as u64),
+        replica_room: shard.replica_room(),
+    }
 }
 
 pub(super) fn eval(c: &mut Context<'_>) -> Done {

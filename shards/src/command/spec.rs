@@ -74,6 +74,9 @@ impl Flags {
     /// The write is allowed at `maxmemory`, but may take memory, like EXPIRE. The table sets this flag for
     /// each write that has neither [`Self::DENYOOM`] nor [`Self::ALLOW_FULL`].
     pub const MAY_GROW: Self = Self(1 << 26);
+    /// The write only moves an element between keys. Despite [`Self::DENYOOM`], it runs at the node's
+    /// limit like one with [`Self::MAY_GROW`], so that a reliable queue can be drained.
+    pub const MOVES: Self = Self(1 << 27);
 
     /// The union of both flag sets.
     pub const fn and(self, other: Self) -> Self {

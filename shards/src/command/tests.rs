@@ -5,6 +5,7 @@ mod changes;
 mod connections;
 mod definitions;
 mod memory;
+mod removals;
 mod replay;
 mod rewrite;
 mod scanning;

@@ -14,7 +14,7 @@ use super::{
     Args, CommandError, CommandSpec, Context, Flags, Group, MIN_ASKING_REPLY_BYTES, RequestPolicy,
     Shard,
 };
-use crate::reply::{Guard, LONG_BYTES, Mark, Reply, small_work_bytes};
+use crate::reply::{Guard, LONG_BYTES, Mark, Recipient, Reply, small_work_bytes};
 use crate::session::Session;
 
 /// The name of the command that stands in for a request which was discarded for lack of memory. It is
@@ -126,8 +126,15 @@ fn reserve_for_long_operation(
         return Ok(Reservation::default());
     }
 
+    let runs_when_full = |spec: &CommandSpec| spec.flags.has(Flags::ALLOW_FULL);
+    let may_use_reserve = match queued {
+        Some(queued) => queued.queue.iter().all(|(spec, _)| runs_when_full(spec)),
+        None => runs_when_full(spec),
+    };
+    let reserve = || Reservation::new(Need::Work, bytes);
+    let reservation = if may_use_reserve { room::with_reserve(reserve) } else { reserve() };
+
     // This shard makes the copies at once.
-    let reservation = with_room_of(Some(spec), || Reservation::new(Need::Work, bytes));
     reservation.inspect(|it| it.claim_part(copied)).ok_or_else(|| {
         shard.refused_bytes.set(bytes);
         shard.count_lack_of_room(spec);
@@ -175,7 +182,7 @@ pub(super) fn retry_if_nested(
 }
 
 /// Replaces the reply of a read since `mark` by `-OOM` if it does not fit. The replies of a
-/// transaction add up, however short each is.
+/// transaction add up, but one that is shorter than the error stays.
 #[inline]
 pub(super) fn limit_queued_reply(spec: &CommandSpec, reply: &mut Reply, mark: Mark) {
     if reply.bytes.len() >= LONG_BYTES
@@ -184,6 +191,7 @@ pub(super) fn limit_queued_reply(spec: &CommandSpec, reply: &mut Reply, mark: Ma
             reply.copied_since(mark) + store::pace::growth_copy(&reply.bytes, STEP_BYTES),
         )
         && reply.bytes.len() >= small_work_bytes()
+        && reply.copied_since(mark) > CommandError::NO_ROOM.len()
     {
         reply.replace_by_error(mark, CommandError::NO_ROOM);
     }
@@ -219,29 +227,6 @@ pub(super) fn limit_piece(reply: &mut Reply, mark: Mark) {
     }
 }
 
-/// Refuses the writes of a transaction that follow a command without room. They could otherwise remove
-/// data that the client has not received, as LTRIM does after LRANGE.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct WriteBarrier {
-    is_raised: bool,
-}
-
-impl WriteBarrier {
-    /// Notes the reply of a command, which begins at `mark`.
-    #[inline]
-    pub(crate) fn note(&mut self, reply: &Reply, mark: Mark) {
-        let is_refusal = |error: &[u8]| error.starts_with(CommandError::NO_ROOM.as_bytes());
-
-        self.is_raised |= reply.error_since(mark).is_some_and(is_refusal);
-    }
-
-    /// Whether the next command must get [`CommandError::NO_ROOM`] instead of running.
-    #[inline]
-    pub(crate) fn refuses(self, spec: &CommandSpec) -> bool {
-        self.is_raised && spec.may_write()
-    }
-}
-
 impl Reply {
     /// Lets the reply from here on be cut. Returns the state for [`Self::end_guard`].
     #[inline]
@@ -263,7 +248,54 @@ impl Reply {
     pub(crate) fn guarded(&mut self, encode: impl FnOnce(&mut Self)) -> Result<(), CommandError> {
         let outer = self.begin_guard(Guard::On);
         encode(self);
-        self.end_guard(outer)
+        self.end_guard(outer)?;
+
+        if self.recipient == Recipient::Client { Ok(()) } else { self.ask_for_lua_copy() }
+    }
+
+    /// Asks for the memory of the Lua values that a script will make of this reply.
+    fn ask_for_lua_copy(&self) -> Result<(), CommandError> {
+        /// A shorter reply cannot take a step of memory in Lua.
+        const MIN_BYTES: usize = 4 << 10;
+        const LINES_PER_ELEMENT: usize = 2;
+
+        if self.bytes.len() < MIN_BYTES {
+            return Ok(());
+        }
+
+        let count_lines = |piece| memchr::memchr_iter(b'\n', piece).count();
+        let lines: usize = store::pace::pieces(&self.bytes).map(count_lines).sum();
+        let bytes = self.bytes.len() + lines / LINES_PER_ELEMENT * ELEMENT_BYTES;
+
+        ask(bytes)
+    }
+
+    /// Asks for the room to append one element of `len` bytes, before its command removes it. The
+    /// elements of a transaction or pipeline add up.
+    #[inline]
+    pub(crate) fn ask_for_element(&self, len: usize) -> Result<(), CommandError> {
+        if self.bytes.len() + len < STEP_BYTES { Ok(()) } else { self.ask_in_long_reply(len) }
+    }
+
+    #[inline(never)]
+    fn ask_in_long_reply(&self, len: usize) -> Result<(), CommandError> {
+        let copies = if self.recipient == Recipient::Client { 1 } else { 2 };
+        ask(copies * len)?;
+
+        let has_room = self.bytes.len() < LONG_BYTES
+            || room::with_reserve(|| room::take(len))
+            || self.bytes.len() < small_work_bytes();
+        has_room.then_some(()).ok_or(CommandError::NoRoom)
+    }
+
+    /// Like [`Self::ask_for_element`], for the string that has been encoded since `mark`. Only a script
+    /// copies a large one.
+    #[inline]
+    pub(crate) fn ask_for_value(&self, mark: Mark) -> Result<(), CommandError> {
+        self.ask_for_element(match self.recipient {
+            Recipient::Client => self.copied_since(mark),
+            Recipient::Script | Recipient::WritingScript => self.len_since(mark),
+        })
     }
 
     /// Like [`Self::flatten`], for a script. The reply becomes an error if the copy does not fit.
@@ -273,7 +305,8 @@ impl Reply {
             return;
         }
 
-        if self.len() < small_work_bytes() || room::take(self.len()) {
+        let len = self.len();
+        if room::take(len) || self.recipient.may_overdraw(len, len) {
             self.flatten();
         } else {
             self.replace_by_error(Mark::START, CommandError::NO_ROOM);
@@ -315,7 +348,20 @@ impl Shard {
     pub(super) fn has_room_to_change(&self, args: &Args<'_>) -> bool {
         let bytes = || args.from(0).map(|arg| ELEMENT_BYTES + arg.len()).sum();
 
-        self.memory_ceiling == 0 || room::take(bytes()) || !self.is_exhausted()
+        self.memory_ceiling == 0 || room::take_unless_exhausted(bytes()) || self.follows_writer()
+    }
+
+    /// Whether a command may run although the keys must not grow, since it has [`Flags::MOVES`].
+    #[cold]
+    pub(super) fn has_room_to_move(&self, spec: &CommandSpec) -> bool {
+        spec.flags.has(Flags::MOVES) && self.allows_moves()
+    }
+
+    /// Whether commands with [`Flags::MOVES`] may run. As in Redis, `maxmemory` rejects them.
+    pub(super) fn allows_moves(&self) -> bool {
+        let maxmemory = self.settings.maxmemory;
+
+        (maxmemory == 0 || self.node_memory_estimate() <= maxmemory) && !self.is_exhausted()
     }
 
     /// Whether work in progress has no room left, on a node that may refuse writes.

@@ -51,8 +51,6 @@ pub(super) struct Isolation {
     pub(super) started_us: u64,
     /// Whether `maxmemory` was exhausted when the operation began.
     pub(super) no_room: bool,
-    /// Whether a write runs on several shards, so that no single one may refuse it.
-    pub(super) has_split_write: bool,
 }
 
 impl Isolation {

@@ -27,6 +27,7 @@ mod participant;
 mod reservations;
 mod scan;
 mod script;
+mod shared_barrier;
 mod sort;
 mod split;
 mod staged;
@@ -39,6 +40,7 @@ pub use group::{Atomicity, Destination, Group, Part, PartState, Progress, Repeat
 pub use isolation::WaitTime;
 pub use participant::{Granted, Participant, Refused, RunningTask};
 pub use reservations::ReservationId;
+pub use shared_barrier::needs_shared_barrier;
 pub use sub_command::{ClientInfo, Started, SubCommand, SubReply, Visitor, Work};
 pub use transfer::{FromThread, SendReply, SendTask, SendTaskReply, ToThread};
 
@@ -56,6 +58,7 @@ use crate::slot::slot_of;
 use crate::time::{Nanos, Now};
 use base::room::Reservation;
 use isolation::Isolation;
+use shared_barrier::SharedBarrier;
 use split::{OpCommand, Parts, Splitter};
 use store::journal::Records;
 use store::lock_table::{LockRequest, OpId, SlotSet};
@@ -212,6 +215,7 @@ pub struct MultiShardOp {
     changes: Records,
     isolation: Isolation,
     reservation: Reservation,
+    barrier: Option<Box<SharedBarrier>>,
 }
 
 /// The shard state that an operation needs to run scripts.
@@ -221,6 +225,8 @@ pub struct ScriptContext<'a> {
     pub scripts: &'a Scripts,
     /// Whether `maxmemory` is exhausted.
     pub no_room: bool,
+    /// Whether a command such as LMOVE may run despite `no_room`.
+    pub allows_moves: bool,
     /// The error for writes, if the node rejects them.
     pub no_writes: Option<&'static str>,
     /// Bytes that a script may allocate.
@@ -351,9 +357,11 @@ impl MultiShardOp {
         } else {
             locks(start, every, slots)
         };
+        let barrier = SharedBarrier::new(start.scripts.map(|it| it.scripts), &queue, &items);
         let mut operation = Self::new(start, session, Kind::Exec, locks, items);
         pace::free(queue);
 
+        operation.barrier = barrier;
         operation.watched = watching;
         operation.refused = refused;
         operation.protocols = protocols;
@@ -394,12 +402,12 @@ impl MultiShardOp {
             wall_us: 0,
             started_us: 0,
             no_room: start.scripts.is_some_and(|scripts| scripts.no_room),
-            has_split_write: items.iter().any(OpCommand::is_split_write),
         };
         Self {
             id: start.id,
             isolation,
             reservation: start.reservation.cloned().unwrap_or_default(),
+            barrier: None,
             client: ClientInfo::of(session),
             grouped,
             changes: Records::default(),
@@ -555,6 +563,7 @@ impl MultiShardOp {
         let mut task = self.task(Some(slots), Vec::new(), false);
         let mut items = Vec::new();
         if self.watched.is_empty() && self.items.iter().all(|item| item.is_one_step_at(shard)) {
+            self.barrier = None; // that shard sees all replies
             for (item, nth, part) in self.begin_stage().into_iter().flat_map(|(_, parts)| parts) {
                 items.push(item << 32 | nth);
                 task.commands.push(part);
@@ -580,11 +589,21 @@ impl MultiShardOp {
     }
 
     /// Starts the next commands, up to and including the first one that needs several round trips
-    /// to the shards.
+    /// to the shards. A write that the barrier delays also ends the stage.
     fn begin_stage(&mut self) -> Stage {
+        if let Some(barrier) = &mut self.barrier {
+            barrier.begin_stage();
+        }
+
         let mut stage = Vec::new();
         while self.started < self.items.len() {
             let n = self.started;
+            if let Some(barrier) = &mut self.barrier
+                && !barrier.admit(n, &mut self.items[n], self.protocols[n])
+            {
+                break;
+            }
+
             self.started += 1;
             let parts = self.items[n].start();
             self.put(n, parts, &mut stage);
@@ -626,6 +645,10 @@ impl MultiShardOp {
             let random = self.random.rotate_left(n as u32);
             let parts = self.items[n].resume(replies, self.protocols[n], random);
             self.put(n, parts, &mut stage);
+
+            if let Some(barrier) = &mut self.barrier {
+                barrier.note(n, &self.items[n]);
+            }
         }
         stage
     }
@@ -744,11 +767,17 @@ fn topics_during(session: &Session, queue: &[(&'static CommandSpec, OwnedArgs)])
 fn splitter<'a>(start: OpStart<'a>, session: &Session, topics: Option<&'a Topics>) -> Splitter<'a> {
     let (db, connection) = (session.db, session.connection);
     let scripts = start.scripts.map(|context| {
-        let ScriptContext { no_room, no_writes, max_memory, replica_room, .. } = context;
-        let Session { protocol, mode, .. } = *session;
-        let read_only = false;
-        let limits =
-            Limits { protocol, db, mode, read_only, no_room, no_writes, max_memory, replica_room };
+        let limits = Limits {
+            protocol: session.protocol,
+            db,
+            mode: session.mode,
+            read_only: false,
+            no_room: context.no_room,
+            allows_moves: context.allows_moves,
+            no_writes: context.no_writes,
+            max_memory: context.max_memory,
+            replica_room: context.replica_room,
+        };
         (context, limits)
     });
     Splitter {

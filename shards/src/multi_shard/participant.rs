@@ -19,18 +19,16 @@ use store::lock_table::{LockRequest, LockTable, OpId, SlotSet};
 
 use super::isolation::{Isolation, WaitTime};
 use super::reservations::{ReservationId, Reservations};
-use super::sub_command::refused;
 use super::{
     Atomicity, ClientInfo, Part, PartState, ShardTask, Started, SubCommand, SubReply, TaskReply,
     Work,
 };
 use crate::command::{
-    CommandError, CommandSpec, IncrementalOp, NodeApi, RequestPolicy, STEP_ENTRIES, Shard,
-    WriteBarrier,
+    CommandSpec, IncrementalOp, NodeApi, RequestPolicy, STEP_ENTRIES, Shard, WriteBarrier,
 };
 use crate::ids::{DbId, SlotId};
 use crate::partition::Partition;
-use crate::reply::{Mark, Reply};
+use crate::reply::Reply;
 use crate::session::Session;
 use crate::time::{Nanos, Now};
 
@@ -556,21 +554,10 @@ impl RunningTask {
                 }
                 _ => None,
             };
-            if matches!(&part.work, Work::Command(spec, _) if self.barrier.refuses(spec))
-                && !self.isolation.has_split_write
-            {
-                self.replies.push(SubReply::Reply(refused(&CommandError::NoRoom, part.protocol)));
-                continue;
-            }
 
             stopwatch.turn_to(spec, shard, node);
-            match part.run(shard, session, node, self.uninterrupted, now) {
-                Started::Done(reply) => {
-                    if let SubReply::Reply(reply) = &reply {
-                        self.barrier.note(reply, Mark::START);
-                    }
-                    self.replies.push(reply);
-                }
+            match part.run(shard, session, node, &mut self.barrier, self.uninterrupted, now) {
+                Started::Done(reply) => self.replies.push(reply),
                 Started::Incremental(op, reply) => {
                     self.incremental = Some(Incremental::Command(spec, op, reply));
                     return false;

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use crate::command::{
     Args, CommandError, CommandSpec, OwnedArgs, ScriptCalls, select_of, unknown_script,
 };
-use crate::reply::{Protocol, Reply};
+use crate::reply::{Protocol, Recipient, Reply};
 use crate::script::{Caller, Limits, Pool, Script, ScriptRequest, ScriptRun};
 use crate::slot::slot_of;
 use crate::stripes::StripeSet;
@@ -150,8 +150,9 @@ impl ScriptOp {
         if caller.is_none()
             && let Some(home) = self.splitter.home_of_script(&script, spec, &args.as_args())
         {
-            let (db, protocol, work) = (limits.db, limits.protocol, Work::Command(spec, args));
-            return StageOutcome::Parts(vec![(home, SubCommand { db, protocol, work })]);
+            let mut part = SubCommand::new(limits.db, Work::Command(spec, args));
+            part.protocol = limits.protocol;
+            return StageOutcome::Parts(vec![(home, part)]);
         }
         match ScriptRun::new(&pool, script, &args.as_args(), limits, started) {
             Ok(mut run) => {
@@ -167,17 +168,23 @@ impl ScriptOp {
         self.run.as_mut().map_or(Protocol::Resp2, ScriptRun::protocol)
     }
 
-    /// Sets the RESP version of the sub-commands `parts` to the script's, which may differ from the
+    /// Makes the script the recipient of the sub-commands `parts`. Its RESP version may differ from the
     /// client's.
     fn speaking(&mut self, mut parts: Parts) -> Parts {
         let protocol = self.protocol();
-        parts.iter_mut().for_each(|(_, part)| part.protocol = protocol);
+        let recipient = self.run.as_ref().map_or(Recipient::Script, ScriptRun::recipient);
+
+        for (_, part) in &mut parts {
+            part.protocol = protocol;
+            part.recipient = recipient;
+        }
         parts
     }
 
     fn reply(&mut self, mut reply: Reply) {
-        reply.flatten_if_room();
         if let Some(run) = &mut self.run {
+            reply.recipient = run.recipient();
+            reply.flatten_if_room();
             run.reply().append(reply);
         }
     }

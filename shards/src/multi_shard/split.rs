@@ -496,9 +496,13 @@ impl OpCommand {
         }
     }
 
-    /// Whether the command writes on several shards at once.
-    pub(super) fn is_split_write(&self) -> bool {
-        matches!(self, Self::Split(spec, parts, _) if parts.len() > 1 && spec.may_write())
+    /// Whether the command needs more than one sub-command, so that no single shard sees its reply.
+    pub(super) fn spans_shards(&self) -> bool {
+        match self {
+            Self::Local(..) | Self::Done(..) | Self::Announced(..) => false,
+            Self::Split(_, parts, _) => parts.len() > 1,
+            Self::Staged(..) => true,
+        }
     }
 
     /// Whether this is a script, whose changes form one journal batch even on a single shard.

@@ -11,11 +11,12 @@ use store::rdb::Dialect;
 use store::{Copied, EntryCopy, MovedEntry, OutOfMemory};
 
 use crate::command::{
-    self, ClusterPort, CommandError, CommandSpec, IncrementalOp, NodeApi, OwnedArgs, Shard,
+    self, ClusterPort, CommandError, CommandSpec, IncrementalOp, NodeApi, OwnedArgs, PartOptions,
+    Shard, WriteBarrier,
 };
 use crate::ids::{ClientId, DbId, SlotId};
 use crate::pubsub::{Subscriber, Topic};
-use crate::reply::{Protocol, Reply};
+use crate::reply::{Mark, Protocol, Recipient, Reply};
 use crate::script::Script;
 use crate::session::{ServerMode, Session};
 use crate::slot::slot_of;
@@ -55,6 +56,8 @@ pub struct SubCommand {
     /// The RESP version of the reply. Set only when the sub-command is sent, because an earlier
     /// HELLO in the same transaction may change it.
     pub protocol: Protocol,
+    /// Who reads the reply.
+    pub recipient: Recipient,
     /// The action to perform.
     pub work: Work,
 }
@@ -197,16 +200,17 @@ pub enum Started {
 impl SubCommand {
     /// Creates a sub-command in database `db`.
     pub fn new(db: DbId, work: Work) -> Self {
-        Self { db, protocol: Protocol::default(), work }
+        Self { db, protocol: Protocol::default(), recipient: Recipient::Client, work }
     }
 
     /// Executes the sub-command. With `uninterrupted`, commands that normally yield between steps
     /// run to completion, because other shards are locked.
-    pub fn run(
+    pub(super) fn run(
         self,
         shard: &mut Shard,
         session: &mut Session,
         node: &mut dyn NodeApi,
+        barrier: &mut WriteBarrier,
         uninterrupted: bool,
         now: Now,
     ) -> Started {
@@ -214,17 +218,21 @@ impl SubCommand {
 
         session.db = self.db;
         let db = self.db;
+        let options = PartOptions { uninterrupted, recipient: self.recipient };
+
         Started::Done(match self.work {
             Work::Command(spec, args) => {
-                return command::run_sub_command(
-                    shard,
-                    session,
-                    node,
-                    spec,
-                    &args.as_args(),
-                    uninterrupted,
-                    now,
-                );
+                let args = args.as_args();
+                let started = if barrier.refuses(&shard.scripts, spec, &args) {
+                    Started::Done(SubReply::Reply(refused(&CommandError::NoRoom, self.protocol)))
+                } else {
+                    command::run_sub_command(shard, session, node, spec, &args, options, now)
+                };
+
+                if let Started::Done(SubReply::Reply(reply)) = &started {
+                    barrier.note(&shard.scripts, spec, &args, reply, Mark::START);
+                }
+                return started;
             }
             Work::FindScript(spec, args) => {
                 let args = args.as_args();
@@ -238,7 +246,7 @@ impl SubCommand {
             }
             Work::FindFirst(keys) => count_leading_missing(shard, db, &keys, now),
             Work::Gather { spec, args, remote_keys } => {
-                run_gathered((spec, &args), remote_keys, shard, session, node, now)
+                run_gathered((spec, &args), remote_keys, self.recipient, shard, session, node, now)
             }
             Work::Take { key, hand_over: true } => {
                 SubReply::Taken(shard.store.lift_if_room(db, shard.hasher().key(&key), now))
@@ -353,6 +361,7 @@ fn count_leading_missing(shard: &Shard, db: DbId, keys: &OwnedArgs, now: Now) ->
 fn run_gathered(
     (spec, args): (&'static CommandSpec, &OwnedArgs),
     remote_keys: Vec<Visitor>,
+    recipient: Recipient,
     shard: &mut Shard,
     session: &mut Session,
     node: &mut dyn NodeApi,
@@ -384,7 +393,8 @@ fn run_gathered(
     let reply = if failed.is_some() {
         refused(&CommandError::System, session.protocol)
     } else {
-        match command::run_sub_command(shard, session, node, spec, &args.as_args(), true, now) {
+        let options = PartOptions { uninterrupted: true, recipient };
+        match command::run_sub_command(shard, session, node, spec, &args.as_args(), options, now) {
             Started::Done(reply) => reply.into_reply(session.protocol),
             Started::Incremental(..) | Started::Copying(_) | Started::Pausing => {
                 missing_reply(session.protocol)

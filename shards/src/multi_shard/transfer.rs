@@ -23,7 +23,7 @@ use super::{ClientInfo, ShardTask, SubCommand, SubReply, Visitor, Work};
 use crate::command::{ClusterPort, CommandSpec, OwnedArgs, SendArgs};
 use crate::ids::DbId;
 use crate::pubsub::{Subscriber, Topic};
-use crate::reply::{Protocol, Reply};
+use crate::reply::{Protocol, Recipient, Reply};
 use crate::script::Script;
 
 /// A [`ShardTask`] in transit between threads.
@@ -32,7 +32,7 @@ pub struct SendTask {
     op: OpId,
     client: ClientInfo,
     lock: Option<LockRequest>,
-    parts: Vec<(DbId, Protocol, SendWork)>,
+    parts: Vec<SendSubCommand>,
     release: bool,
     uninterrupted: bool,
     wants_reply: bool,
@@ -40,6 +40,14 @@ pub struct SendTask {
     yields_to_waiters: bool,
     isolation: Isolation,
     reservation: Reservation,
+}
+
+#[derive(Debug)]
+struct SendSubCommand {
+    db: DbId,
+    protocol: Protocol,
+    recipient: Recipient,
+    work: SendWork,
 }
 
 #[derive(Debug)]
@@ -152,7 +160,7 @@ impl ToThread<'_> {
                     SendWork::Subscribe(listens, topic, names, subscriber)
                 }
             };
-            (part.db, part.protocol, work)
+            SendSubCommand { db: part.db, protocol: part.protocol, recipient: part.recipient, work }
         };
         SendTask {
             op: task.op,
@@ -216,7 +224,7 @@ impl FromThread<'_> {
 
     /// Converts a task back from the `Send` form in which it came from another shard.
     pub fn task(self, task: SendTask) -> ShardTask {
-        let part = |(db, protocol, work)| {
+        let part = |SendSubCommand { db, protocol, recipient, work }| {
             pace::lookup();
 
             let work = match work {
@@ -242,7 +250,7 @@ impl FromThread<'_> {
                     Work::Subscribe { listens, topic, names, subscriber }
                 }
             };
-            SubCommand { db, protocol, work }
+            SubCommand { db, protocol, recipient, work }
         };
         ShardTask {
             op: task.op,

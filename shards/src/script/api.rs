@@ -13,11 +13,11 @@ use std::ffi::{CStr, c_int};
 use mlua::{Lua, Table, ffi, lua_State};
 use store::number;
 
-use super::convert::{count_error, push_reply, write_value};
+use super::convert::{count_error, push_reply, write_top};
 use super::engine::{Event, current, pause, suspend};
-use super::{sha1, steps};
+use super::{large_result, sha1, steps};
 use crate::command::lookup;
-use crate::reply::{Guard, Mark, Protocol};
+use crate::reply::{Guard, Mark, Protocol, Recipient};
 
 /// Number of Lua instructions after which a script yields to the event loop: about 50 us.
 const INSTRUCTIONS: c_int = 10_000;
@@ -587,16 +587,24 @@ pub(super) unsafe extern "C-unwind" fn run(lua: *mut lua_State) -> c_int {
         (*current()).reply.clear();
         (*current()).reply.protocol = (*current()).client_protocol;
         (*current()).reply.begin_guard(Guard::Lenient);
+
+        let counted_errors = (*current()).errors.len();
         if failed {
             write_error(lua)
         } else {
-            write_value(lua)
+            write_top(lua)
+        }
+        if (*current()).reply.end_guard(Guard::Off).is_ok() {
+            return 0;
         }
 
-        // The error is not `-OOM`, since the script may have written.
-        let reply = &mut (*current()).reply;
-        if reply.end_guard(Guard::Off).is_err() {
-            reply.replace_by_error(Mark::START, "ERR not enough memory for the script's result");
+        // The result may be the only copy of what the script has removed.
+        (*current()).errors.truncate(counted_errors);
+        let has_written = (*current()).reply.recipient == Recipient::WritingScript;
+        if failed || !has_written || !large_result::move_to_reply(lua) {
+            // The error is not `-OOM`, since the script may have written.
+            let error = "ERR not enough memory for the script's result";
+            (*current()).reply.replace_by_error(Mark::START, error);
         }
         0
     }

@@ -14,8 +14,9 @@ use std::ptr;
 use base::room::{self, Need, STEP_BYTES};
 use mlua::{Lua, ffi, lua_State};
 
-use super::engine::{NO_MEMORY, current};
-use super::steps;
+use super::engine::{NO_MEMORY, current, recipient};
+use super::{large_result, steps};
+use crate::reply::{Recipient, small_work_bytes};
 
 /// Estimated cost of a call to the system's allocator.
 const ALLOCATION_STEPS: usize = 12;
@@ -53,6 +54,8 @@ struct FreeLists {
     credit: isize,
     /// The sum of the credits that the running script has got.
     granted: usize,
+    /// The part of `granted` from before the script's first write.
+    granted_before_write: usize,
 }
 
 impl BlockCache {
@@ -64,7 +67,15 @@ impl BlockCache {
         // SAFETY: the state is open.
         let inner = unsafe { ffi::lua_getallocf(state, &mut inner_data) };
         let heads = [ptr::null_mut(); MAX_BLOCK_BYTES + 1];
-        let lists = FreeLists { inner, inner_data, heads, bytes: 0, credit: UNLIMITED, granted: 0 };
+        let lists = FreeLists {
+            inner,
+            inner_data,
+            heads,
+            bytes: 0,
+            credit: UNLIMITED,
+            granted: 0,
+            granted_before_write: 0,
+        };
         let lists = Box::into_raw(Box::new(lists));
         // SAFETY: the lists outlive their use, and either allocator can free the other's blocks.
         unsafe { ffi::lua_setallocf(state, allocate, lists.byte_add(CACHE_MARK).cast()) };
@@ -78,6 +89,7 @@ impl BlockCache {
             unsafe {
                 (*self.lists).credit = credit;
                 (*self.lists).granted = 0;
+                (*self.lists).granted_before_write = 0;
             }
         };
 
@@ -107,8 +119,20 @@ impl FreeLists {
         let wanted = self.credit.unsigned_abs().saturating_add(STEP_BYTES);
         let total = self.granted.saturating_add(wanted);
 
+        let script = recipient();
         let ask = if bytes > STEP_BYTES { room::raise_claim } else { room::has };
-        if !ask(Need::Work, wanted) && total > crate::reply::small_work_bytes() {
+        let need = if large_result::is_in_progress() { Need::Completion } else { Need::Work };
+        let mut has_room = ask(need, wanted)
+            || total <= small_work_bytes()
+            || script.may_complete(total - self.granted_before_write, wanted);
+
+        // The elements that the script has removed may still occupy the heap.
+        if !has_room && script == Recipient::WritingScript {
+            room::reclaim();
+            has_room = ask(need, wanted);
+        }
+
+        if !has_room {
             if bytes >= MIN_REFUSED_BYTES {
                 self.credit += bytes as isize;
                 return false;
@@ -120,6 +144,9 @@ impl FreeLists {
             }
         }
 
+        if script != Recipient::WritingScript {
+            self.granted_before_write = total;
+        }
         self.granted = total;
         self.credit = STEP_BYTES as isize;
         true

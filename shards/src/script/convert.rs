@@ -12,6 +12,7 @@ use store::pace;
 
 use super::api::{bytes_at, push_bytes, push_error};
 use super::engine::current;
+use super::large_result;
 use crate::reply::{Protocol, Reply};
 
 /// Splits off the first CRLF-terminated line.
@@ -155,19 +156,31 @@ fn put_verbatim(reply: &mut Reply, format: &[u8], text: &[u8]) {
 const LEVELS: c_int = 2_000;
 
 /// Pops the top value and encodes it as the script's reply.
+#[inline]
+unsafe fn write_value(lua: *mut lua_State) {
+    // SAFETY: as above.
+    unsafe {
+        write_top(lua);
+        ffi::lua_pop(lua, 1);
+    }
+}
+
+/// Encodes the top value as the script's reply, and leaves it on the stack.
 ///
 /// # Safety
 /// As in [`super::api`].
-pub(super) unsafe fn write_value(lua: *mut lua_State) {
+pub(super) unsafe fn write_top(lua: *mut lua_State) {
     // SAFETY: as above.
     unsafe {
         let exchange = current();
         let reply = &mut (*exchange).reply;
         if ffi::lua_gettop(lua) > LEVELS || ffi::lua_checkstack(lua, 6) == 0 {
-            reply.error(b"ERR reached lua stack limit");
-            return ffi::lua_pop(lua, 1);
+            return reply.error(b"ERR reached lua stack limit");
         }
         match ffi::lua_type(lua, -1) {
+            ffi::LUA_TSTRING if (*exchange).large_result.is_some() => {
+                large_result::write_string(lua)
+            }
             ffi::LUA_TSTRING => reply.bulk(bytes_at(lua, -1).unwrap_or_default()),
             ffi::LUA_TNUMBER => reply.integer(whole(ffi::lua_tonumber(lua, -1))),
             ffi::LUA_TBOOLEAN => {
@@ -182,7 +195,6 @@ pub(super) unsafe fn write_value(lua: *mut lua_State) {
             ffi::LUA_TTABLE => write_table(lua),
             _ => null(reply),
         }
-        ffi::lua_pop(lua, 1);
     }
 }
 

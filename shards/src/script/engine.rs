@@ -27,12 +27,13 @@ use corosensei::{Coroutine, CoroutineResult, Yielder};
 
 use super::filter::{self, FilterExchange};
 use super::json;
+use super::large_result::LargeResult;
 use super::library::Registration;
 use super::matcher::Failure;
 use super::state::{Registered, State};
 use super::text::Script;
 use crate::command::{CommandError, OwnedArgs};
-use crate::reply::{Protocol, Reply};
+use crate::reply::{Guard, Protocol, Recipient, Reply};
 
 /// Default of `script-memory-limit`, and the limit while a script is compiled.
 pub const DEFAULT_MEMORY_LIMIT: usize = 128 << 20;
@@ -94,6 +95,8 @@ pub(super) struct Exchange {
     /// The buffer for the reply to the command that the script is calling. When the script ends, it
     /// holds the script's own reply.
     pub(super) reply: Reply,
+    /// Set while a result that has no room for a copy is moved into `reply`.
+    pub(super) large_result: Option<Box<LargeResult>>,
     /// Protocol of the replies that the script receives (`redis.setresp`).
     pub(super) protocol: Protocol,
     /// Protocol of the script's reply to its client.
@@ -122,7 +125,7 @@ pub(super) struct Exchange {
 }
 
 /// The error of a script for which the node has no more memory. Lua has the same for its own limit.
-pub(super) const NO_MEMORY: &str = "not enough memory";
+pub(crate) const NO_MEMORY: &str = "not enough memory";
 
 /// Maximum command errors recorded per script, which may loop on a failing call for minutes.
 const MAX_ERRORS: usize = 10_000;
@@ -140,7 +143,13 @@ pub(super) fn lacks_room_for_copy(bytes: usize) -> bool {
 
     bytes >= MIN_BYTES
         && !room::raise_claim(Need::Work, bytes)
-        && bytes > crate::reply::small_work_bytes()
+        && !recipient().may_overdraw(bytes, bytes)
+}
+
+/// The running script as the reader of replies, which tells whether it has written.
+pub(super) fn recipient() -> Recipient {
+    // SAFETY: a script runs if there is an exchange, so its host is suspended.
+    unsafe { current().as_ref() }.map_or(Recipient::Script, |exchange| exchange.reply.recipient)
 }
 
 impl Exchange {
@@ -253,6 +262,7 @@ impl Engine {
             needs_heap_trim: false,
             call: OwnedArgs::of(&[]),
             reply: Reply::default(),
+            large_result: None,
             protocol: Protocol::Resp2,
             client_protocol: Protocol::Resp2,
             killed: None,
@@ -351,6 +361,7 @@ impl Engine {
         exchange.keys = keys;
         (exchange.protocol, exchange.client_protocol) = (Protocol::Resp2, protocol);
         exchange.killed = None;
+        exchange.reply.recipient = Recipient::Script;
         exchange.json = json::Options::default();
         exchange.errors.clear();
         self.idle = false;
@@ -413,6 +424,8 @@ fn serve() {
                 exchange.scratch.clear();
                 exchange.scratch.shrink_to(KEPT_SCRATCH_BYTES);
                 if let Err(reason) = outcome {
+                    exchange.large_result = None;
+                    exchange.reply.guard = Guard::Off;
                     exchange.reply.clear();
                     exchange.reply.error(reason.as_bytes());
                     exchange.errors.push(reason.into_bytes());

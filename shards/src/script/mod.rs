@@ -22,6 +22,7 @@ pub mod filter;
 mod idle_states;
 mod json;
 mod key_analysis;
+mod large_result;
 mod library;
 mod matcher;
 mod msgpack;
@@ -46,6 +47,7 @@ use std::sync::Arc;
 pub use caller::Caller;
 pub(crate) use caller::ScriptEvent;
 pub use engine::DEFAULT_MEMORY_LIMIT;
+pub(crate) use engine::NO_MEMORY;
 pub use key_analysis::Reach;
 pub(crate) use library::{Libraries, read_metadata};
 pub(crate) use run::check_function_key_count;
@@ -381,4 +383,4 @@ impl Scripts {
 #[cfg(test)]
 mod hash_tests;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

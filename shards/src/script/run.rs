@@ -19,7 +19,7 @@ use crate::command::{
     Args, CommandError, CommandSpec, Flags, OwnedArgs, lookup, resolve, unknown_subcommand,
 };
 use crate::ids::DbId;
-use crate::reply::{Protocol, Reply};
+use crate::reply::{Protocol, Recipient, Reply};
 use crate::session::ServerMode;
 use crate::time::Nanos;
 
@@ -36,6 +36,8 @@ pub struct Limits {
     pub read_only: bool,
     /// Whether used memory exceeds `maxmemory`.
     pub no_room: bool,
+    /// Whether a command such as LMOVE may run despite `no_room`.
+    pub allows_moves: bool,
     /// The error reply for writes, while the node rejects them.
     pub no_writes: Option<&'static str>,
     /// Bytes that the script may allocate.
@@ -231,6 +233,11 @@ impl ScriptRun {
         self.control.has_written.get()
     }
 
+    /// The script as the reader of its commands' replies.
+    pub(crate) fn recipient(&self) -> Recipient {
+        if self.has_written() { Recipient::WritingScript } else { Recipient::Script }
+    }
+
     /// Aborts the script when it next resumes, even if it has written.
     pub fn abort(&mut self, reason: &'static str) {
         if let Some(engine) = &mut self.engine {
@@ -313,10 +320,13 @@ impl ScriptRun {
     }
 
     fn prepare_answer(&mut self) {
+        let recipient = self.recipient();
+
         if let Some(engine) = &mut self.engine {
             let exchange = engine.exchange();
             exchange.reply.clear();
             exchange.reply.protocol = exchange.protocol;
+            exchange.reply.recipient = recipient;
         }
     }
 
@@ -324,6 +334,7 @@ impl ScriptRun {
     fn permitted(&mut self) -> Result<&'static CommandSpec, String> {
         let read_only = self.is_read_only();
         let limits = self.limits;
+        let recipient = self.recipient();
         let allow_oom = self.flags.declared && self.flags.allow_oom;
         let Some(engine) = &mut self.engine else { return Err("ERR no script runs".into()) };
         let args = engine.exchange().call.as_args();
@@ -360,7 +371,9 @@ impl ScriptRun {
             if let Some(reason) = limits.no_writes.filter(|_| writes) {
                 return Err(reason.into());
             }
-            if limits.no_room && !allow_oom && spec.flags.has(Flags::DENYOOM) {
+            let is_allowed_move = || limits.allows_moves && spec.flags.has(Flags::MOVES);
+            if limits.no_room && !allow_oom && spec.flags.has(Flags::DENYOOM) && !is_allowed_move()
+            {
                 return Err(CommandError::OutOfMemory.text());
             }
             // Any first write, such as a pop, commits the node to the rest of the script.
@@ -375,7 +388,7 @@ impl ScriptRun {
             let copied = WRITE_COPIES * (self.written_bytes + args.inline_bytes());
             if self.written_bytes >= room::STEP_BYTES
                 && !room::has(room::Need::Work, copied)
-                && self.written_bytes > crate::reply::small_work_bytes()
+                && !recipient.may_overdraw(self.written_bytes, copied)
             {
                 return Err(format!("ERR {NO_MEMORY}"));
             }

@@ -6,13 +6,14 @@ use crate::ids::DbId;
 use crate::reply::{Protocol, Reply};
 use crate::session::ServerMode;
 
-const LIMITS: Limits = Limits {
+pub(crate) const LIMITS: Limits = Limits {
     max_memory: DEFAULT_MEMORY_LIMIT,
     protocol: Protocol::Resp2,
     db: DbId(0),
     mode: ServerMode::Standalone,
     read_only: false,
     no_room: false,
+    allows_moves: false,
     replica_room: usize::MAX,
     no_writes: None,
 };

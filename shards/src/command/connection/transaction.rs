@@ -15,10 +15,11 @@ use crate::slot::slot_of;
 use crate::time::Now;
 
 use super::pubsub;
-use crate::command::working_memory::{WriteBarrier, limit_queued_reply};
+use crate::command::working_memory::{limit_queued_reply, with_room_of};
 use crate::command::{
     Args, Availability, COMMAND_NS, CommandError, CommandSpec, Context, Flags, Flow, Group, Shard,
-    access, databases, execute, execute_observed, observers, select_of,
+    WriteBarrier, access, count_rejected, databases, execute, execute_observed, observers,
+    select_of,
 };
 
 type Done = Result<(), CommandError>;
@@ -48,7 +49,10 @@ pub(crate) fn queue(
     if spec.flags.has(Flags::NO_MULTI) {
         return refuse(format!("ERR Command '{}' not allowed inside a transaction", spec.name));
     }
-    if spec.flags.has(Flags::DENYOOM) && !shard.has_room_for(spec, args, now) {
+    if spec.flags.has(Flags::DENYOOM)
+        && !shard.has_room_for(spec, args, now)
+        && !shard.has_room_to_move(spec)
+    {
         shard.stats.refused_out_of_memory.add(1);
         return refuse(CommandError::OutOfMemory.text());
     }
@@ -60,7 +64,7 @@ pub(crate) fn queue(
     // EXEC copies the queue once more, into the journal or to other shards.
     let has_room = |queue: &Vec<_>| {
         let moved = if queue.len() == queue.capacity() { size_of_val(&queue[..]) } else { 0 };
-        room::take(2 * (args.memory() + moved))
+        with_room_of(Some(spec), || room::take(2 * (args.memory() + moved)))
     };
     if queued >= room::STEP_BYTES && !transaction.refused && !has_room(&transaction.queue) {
         shard.stats.refused_client_memory.add(1);
@@ -245,22 +249,24 @@ pub(crate) fn exec(c: &mut Context<'_>) -> Done {
             c.reply.error(error.text().as_bytes());
             continue;
         }
-        if barrier.refuses(spec) {
+
+        let args = args.as_args();
+        let mark = c.reply.mark();
+        if barrier.refuses(&c.shard.scripts, spec, &args) {
+            count_rejected(c.shard, spec, CommandError::NO_ROOM);
             c.reply.error(CommandError::NO_ROOM.as_bytes());
+            barrier.note(&c.shard.scripts, spec, &args, c.reply, mark);
             continue;
         }
 
-        let args = args.as_args();
         c.shard.claim_reserved(&reservation, spec, &args);
-
-        let mark = c.reply.mark();
         let flow = if has_hooks || c.shard.has_hooks {
             execute_observed(c.shard, c.session, c.node, (spec, &args), c.now, c.reply, true)
         } else {
             execute(c.shard, c.session, c.node, spec, &args, c.now, c.reply, true)
         };
         limit_queued_reply(spec, c.reply, mark);
-        barrier.note(c.reply, mark);
+        barrier.note(&c.shard.scripts, spec, &args, c.reply, mark);
 
         debug_assert!(!matches!(flow, Flow::Pending(_)), "commands within EXEC complete at once");
         // A later command must not cancel a pending close.
@@ -289,9 +295,10 @@ pub(crate) fn rejection(
         )));
     }
 
-    let flags = specs.fold(Flags::NONE, |flags, spec| flags.and(spec.flags));
+    let flags = specs.clone().fold(Flags::NONE, |flags, spec| flags.and(spec.flags));
+    let mut adding = specs.filter(|spec| spec.flags.has(Flags::DENYOOM));
     let lacks_room = match flags.has(Flags::DENYOOM) {
-        true => !has_room(shard),
+        true => !has_room(shard) && !adding.all(|spec| shard.has_room_to_move(spec)),
         false => flags.has(Flags::MAY_GROW) && shard.is_exhausted(),
     };
     if !lacks_room {

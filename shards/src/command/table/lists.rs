@@ -10,7 +10,7 @@ use crate::command::types::{blocking, lists};
 #[rustfmt::skip]
 pub(super) const ALL: &[CommandSpec] = &[
     command("blmove", 6, "<source> <destination> ( LEFT | RIGHT ) ( LEFT | RIGHT ) <timeout>", blocking::blmove)
-        .is(Group::List, &[Flags::WRITE, Flags::DENYOOM, Flags::BLOCKING, Flags::INCREMENTAL], KeySpec::TWO)
+        .is(Group::List, &[Flags::WRITE, Flags::DENYOOM, Flags::MOVES, Flags::BLOCKING, Flags::INCREMENTAL], KeySpec::TWO)
         .request_policy(RequestPolicy::Gather)
         .key_access(&["RW access delete", "RW insert"])
         .doc("6.2.0", "O(1)", "Moves an element from an end of a list to an end of another one \
@@ -35,7 +35,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("2.0.0", "O(N) in the number of keys given", "Removes and returns the last element \
             of the first non-empty list. Waits until there is one."),
     command("brpoplpush", 4, "<source> <destination> <timeout>", blocking::brpoplpush)
-        .is(Group::List, &[Flags::WRITE, Flags::DENYOOM, Flags::BLOCKING, Flags::INCREMENTAL], KeySpec::TWO)
+        .is(Group::List, &[Flags::WRITE, Flags::DENYOOM, Flags::MOVES, Flags::BLOCKING, Flags::INCREMENTAL], KeySpec::TWO)
         .request_policy(RequestPolicy::Gather)
         .key_access(&["RW access delete", "RW insert"])
         .doc("2.2.0", "O(1)", "Moves the last element of a list to the front of another one and \
@@ -54,7 +54,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .key_access(&["RO"])
         .doc("1.0.0", "O(1)", "Counts the elements."),
     command("lmove", 5, "<source> <destination> ( LEFT | RIGHT ) ( LEFT | RIGHT )", lists::lmove)
-        .is(Group::List, &[Flags::WRITE, Flags::DENYOOM], KeySpec::TWO)
+        .is(Group::List, &[Flags::WRITE, Flags::DENYOOM, Flags::MOVES], KeySpec::TWO)
         .request_policy(RequestPolicy::Gather)
         .key_access(&["RW access delete", "RW insert"])
         .doc("6.2.0", "O(1)", "Moves an element from an end of a list to an end of another one \
@@ -110,7 +110,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("1.0.0", "O(N) in the number of elements returned", "Removes and returns the last \
             elements."),
     command("rpoplpush", 3, "<source> <destination>", lists::rpoplpush)
-        .is(Group::List, &[Flags::WRITE, Flags::DENYOOM], KeySpec::TWO)
+        .is(Group::List, &[Flags::WRITE, Flags::DENYOOM, Flags::MOVES], KeySpec::TWO)
         .request_policy(RequestPolicy::Gather)
         .key_access(&["RW access delete", "RW insert"])
         .doc("1.2.0", "O(1)", "Moves the last element of a list to the front of another one and \

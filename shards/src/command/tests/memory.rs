@@ -1,5 +1,7 @@
 //! Tests of `maxmemory` and eviction.
 
+use std::cell::Cell;
+
 use base::room::{Room, with_source};
 use store::NextTick;
 
@@ -262,19 +264,26 @@ fn a_script_without_room_to_end_is_refused_before_its_first_write() {
 #[test]
 fn a_small_script_that_has_popped_ends_even_if_the_room_does() {
     thread_local! {
-        static READINGS: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
+        static NEXT_FREE: Cell<u64> = const { Cell::new(0) };
+        static LATER_FREE: Cell<u64> = const { Cell::new(0) };
     }
-    let only_at_first =
-        || room_of(if READINGS.replace(READINGS.get() + 1) == 0 { 8 << 20 } else { 0 });
+    let only_at_first = || room_of(NEXT_FREE.replace(LATER_FREE.get()));
 
-    let mut client = limited(0, EvictionPolicy::NoEviction);
-    client.run_line(&format!("RPUSH queue {}", "x".repeat(50_000)));
-    client.shard.memory_ceiling = 100 << 20;
-    client.shard.publish_memory_usage();
+    // Only a script below a quarter of a unit may take the last unit.
+    for (copies, later_free) in [(2, 0), (4, 3 << 20), (8, 4 << 20)] {
+        let mut client = limited(0, EvictionPolicy::NoEviction);
+        client.run_line(&format!("RPUSH queue {}", "x".repeat(50_000)));
+        client.shard.memory_ceiling = 100 << 20;
+        client.shard.publish_memory_usage();
+        NEXT_FREE.set(8 << 20);
+        LATER_FREE.set(later_free);
 
-    let script = "return(redis.call('rpush','done',redis.call('lpop','queue'):rep(2)))";
-    let reply = with_source(only_at_first, || client.run_atomically(&format!("EVAL {script} 0")));
-    assert_eq!(reply, "*1 :1");
+        let script =
+            format!("return(redis.call('rpush','done',redis.call('lpop','queue'):rep({copies})))");
+        let reply =
+            with_source(only_at_first, || client.run_atomically(&format!("EVAL {script} 0")));
+        assert_eq!(reply, "*1 :1", "{copies} copies");
+    }
 }
 
 #[test]

@@ -107,7 +107,7 @@ fn a_transaction_counts_all_that_its_queue_takes() {
     (0..1_000).for_each(|_| assert_eq!(client.run_line("PING"), "+QUEUED"));
     let taken = client.session.transaction.as_ref().unwrap().memory();
     assert!((136_000..250_000).contains(&taken), "{taken}");
-    client.session.transaction.as_mut().unwrap().bytes = transaction::MAX_QUEUED_BYTES;
+    client.session.transaction.as_mut().unwrap().bytes = connection::transaction::MAX_QUEUED_BYTES;
     let refused = "-ERR the transaction is too large: at most 1 GiB may be queued";
     assert_eq!(client.run_line("PING"), refused);
     assert_eq!(client.shard.stats.refused_transaction_size.get(), 1);

@@ -12,7 +12,6 @@ use super::lists::{count_at, end_at, move_element, pop_first};
 use super::sorted_sets::{self, which_end};
 use crate::blocking::BlockedCommand;
 use crate::command::spec::Group;
-use crate::command::working_memory::ask;
 use crate::command::{
     Args, CommandError, CommandSpec, Context, Flags, Flow, NodeApi, Shard, events,
 };
@@ -75,7 +74,7 @@ pub fn awaited_kind(spec: &CommandSpec) -> Kind {
 /// Argument indexes of the keys that a blocking command waits for. BLMOVE and its variants wait
 /// only for the source key.
 pub fn awaited_keys(spec: &'static CommandSpec, args: &Args<'_>) -> impl Iterator<Item = usize> {
-    let moves = spec.flags.has(Flags::DENYOOM);
+    let moves = spec.flags.has(Flags::MOVES);
     spec.keys.of(args).take(if moves { 1 } else { usize::MAX })
 }
 
@@ -167,7 +166,7 @@ fn pop(c: &mut Context<'_>, end: End) -> Done {
         c.reply.bulk(c.args.at(n));
         return c.change_and_reply(c.key(n), |list: &mut Change<'_, List>, reply| {
             if let Some(element) = list.view().end(end) {
-                ask(element.len())?;
+                reply.ask_for_element(element.len())?;
                 reply.bulk(&element);
             }
             list.pop(end);
@@ -225,13 +224,17 @@ fn pop_member(c: &mut Context<'_>, highest: bool) -> Done {
         c.reply.bulk(c.args.at(n));
         return c.change_and_reply(c.key(n), |set: &mut Change<'_, SortedSet>, reply| {
             let rank = if highest { View::<SortedSet>::len(set.view()) - 1 } else { 0 };
-            set.view().walk(rank..rank + 1, highest, |member, score| {
-                reply.bulk(member);
-                reply.double(score);
-                true
-            });
+            reply.guarded(|reply| {
+                set.view().walk(rank..rank + 1, highest, |member, score| {
+                    reply.bulk(member);
+                    reply.double(score);
+                    true
+                });
+            })?;
+
             set.remove_ranks(rank..rank + 1);
-        });
+            Ok(())
+        })?;
     }
     c.wait_or(until, Reply::null_array);
     Ok(())

@@ -81,7 +81,7 @@ fn pop(c: &mut Context<'_>, end: End) -> Done {
     c.change_and_reply(key, |list: &mut Change<'_, List>, reply| {
         match list.view().end(end) {
             Some(element) => {
-                ask(element.len())?;
+                reply.ask_for_element(element.len())?;
                 reply.bulk(&element);
             }
             None => reply.null(),
@@ -312,6 +312,7 @@ pub(crate) fn move_element(
     let (list, reply) = c.read::<List>(from)?;
     let Some(element) = list.and_then(|list| list.end(taken)) else { return Ok(false) };
     // The reply, the moved element, the destination and the journal each have a copy.
+    reply.ask_for_element(element.len())?;
     ask(5 * element.len())?;
     reply.bulk(&element);
     let element = element.to_vec();

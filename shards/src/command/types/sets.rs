@@ -104,6 +104,7 @@ pub(crate) fn spop(c: &mut Context<'_>) -> Done {
         let mut picked: Vec<Box<[u8]>> = Vec::with_capacity(ranks.len());
         for member in ranks.into_iter().filter_map(|rank| all.nth(rank)) {
             if is_single {
+                reply.ask_for_element(member.len())?;
                 ask(copies * member.len())?;
             }
             picked.push(Box::from(&*member));

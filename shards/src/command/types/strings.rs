@@ -238,7 +238,10 @@ pub(crate) fn delifeq(c: &mut Context<'_>) -> Done {
 
 pub(crate) fn getdel(c: &mut Context<'_>) -> Done {
     let key = c.key(1);
+    let mark = c.reply.mark();
+
     if c.reply_value(key)? {
+        c.reply.ask_for_value(mark)?;
         c.shard.store.remove(c.session.db, key, c.now);
     }
     Ok(())

@@ -10,39 +10,31 @@
 
 #![forbid(unsafe_code)]
 
+mod execution;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use base::room::Reservation;
 use store::journal::{Position, Recorder, Records};
 use store::lock_table::{LockRequest, OpId, SlotSet};
-use store::{Blob, EntryHint, Key, KeyHash, SendBlob};
+use store::{Key, KeyHash, SendBlob};
 
 use super::replica::ReplicaResults;
 use super::reply_buffer::ReplyBuffer;
-use super::reply_limit::{ClientRun, ReplyLimit};
-use super::request_buffer::{
-    Head, Request, RequestBuffer, RequestKind, Requester, Requests, SpanDecoder,
-};
-use crate::command::{
-    Args, CommandError, CommandSpec, Flags, NodeApi, RequestPolicy, Shard, Span, WriteBarrier,
-    dispatch, execute_read, read_piece, resolve, run_piece,
-};
-use crate::ids::{ClientId, ShardId, SlotId};
-use crate::multi_shard::isolation::{MAX_EVICTIONS, WaitTime};
-use crate::multi_shard::participant::Stopwatch;
+use super::reply_limit::ReplyLimit;
+use super::request_buffer::{Head, RequestBuffer, RequestKind, Requester};
+use crate::command::{Args, CommandSpec, NodeApi, RequestPolicy, Shard, Span, resolve};
+use crate::ids::{ShardId, SlotId};
+use crate::multi_shard::isolation::MAX_EVICTIONS;
 use crate::multi_shard::{FromThread, SendTask, ToThread};
 use crate::script::Script;
 use crate::session::Session;
 use crate::slot::slot_of;
 use crate::time::Now;
 
-/// Number of requests whose keys are prefetched together.
-const CHUNK: usize = 32;
 /// Maximum size of a buffer that is kept for reuse. It includes the headers of requests and replies.
 const MAX_POOLED_BYTES: usize = 512 << 10;
-/// Estimated time to execute a request.
-const REQUEST_NS: u64 = 100;
 
 /// Bytes at the start of a buffer that are prefetched when a part arrives. The hardware continues.
 const PREFETCHED_BYTES: usize = 512;
@@ -319,126 +311,6 @@ impl Part {
         self.has_lock && self.state == PartState::Done
     }
 
-    fn execute(
-        &mut self,
-        shard: &mut Shard,
-        session: &mut Session,
-        node: &mut dyn NodeApi,
-        packer: &mut ToThread<'_>,
-        now: Now,
-    ) {
-        let _transaction = base::quota::Transaction::begin();
-        let mut writer = self.replies.writer();
-        let mut spans = SpanDecoder::new(&mut self.many_spans);
-        let mut hints = [EntryHint::default(); CHUNK];
-        let mut stopwatch = Stopwatch::default();
-        let mut blobs = Vec::new();
-        let mut barrier = WriteBarrier::default();
-        let mut run = ClientRun::new(0, false, 0, &writer);
-        let mut next_check = ReplyLimit::first_check(shard);
-
-        let mut waited = WaitTime::between(now.wall_us, self.started_us);
-        let mut may_be_late = false;
-        // The pieces of a transaction must set the same deadlines on all shards.
-        let is_start_shared = self.parts == 1 || self.atomicity == Atomicity::Locked;
-        let waited_by_piece = if is_start_shared { waited } else { WaitTime::default() };
-        let has_long_arguments = !self.long_arguments.is_empty();
-
-        let mut requests = self.requests.iter();
-        for n in 0..self.requests.len() {
-            if n % CHUNK == 0 {
-                prefetch_keys(requests.clone(), shard, &mut hints);
-            }
-            let Some(request) = requests.next() else { break };
-            let head = request.head;
-            let spec = head.spec();
-
-            if writer.out.bytes.len() >= next_check {
-                next_check =
-                    self.reply_limit.enforce(shard, run, self.requests.iter(), n, &mut writer);
-            }
-            if let Some(requester) = request.new_requester() {
-                let Requester { connection, db, protocol, no_touch, no_evict, mode } = requester;
-                run = ClientRun::new(connection, no_evict, n, &writer);
-                session.impersonate(ClientId(0), protocol, db, no_touch);
-                barrier = WriteBarrier::default();
-                session.mode = mode;
-                session.stands_for = Some((self.op.shard, connection));
-                writer.out.protocol = protocol;
-            }
-
-            writer.begin_reply();
-            if let Some(position) = self.replica_position
-                && !can_read_at(shard, &request, position, now)
-            {
-                self.replica_results.get_or_insert_default().decline(n);
-                writer.end_reply();
-                continue;
-            }
-
-            // The requests of a pipeline are timed one by one.
-            stopwatch.turn_to(head.is_piece().then_some(spec), shard, node);
-            let reply = &mut writer.out;
-            if let Some(at) = head.key().filter(|_| head.is_mget_key()) {
-                let key = Key { bytes: request.bytes, at, hint: hints[n % CHUNK] };
-                read_piece(shard, session, key, now, reply);
-                writer.end_reply();
-                continue;
-            }
-
-            if may_be_late && !head.is_piece() {
-                waited = WaitTime::between(now.wall_us, node.wall_clock_us());
-                may_be_late = false;
-            }
-            may_be_late |= spec.flags.has(Flags::TIMED);
-            shard.waited = if head.is_piece() { waited_by_piece } else { waited };
-            if has_long_arguments {
-                adopt_long_arguments(&mut self.long_arguments, n, packer, &mut blobs);
-            }
-            let mut args = Args::new(request.bytes, spans.decode(&request), &blobs);
-            if let Some(at) = head.key() {
-                args = args.with_key(spec.keys.first as u32, at, hints[n % CHUNK]);
-            }
-
-            // The piece of a command on several shards has no name. Refusing it would tear the command.
-            if head.is_piece() && barrier.refuses(spec) && !args.at(0).is_empty() {
-                reply.error(CommandError::NO_ROOM.as_bytes());
-            } else if head.is_piece() {
-                let mark = reply.mark();
-                shard.claim_reserved(&self.reservation, spec, &args);
-                run_piece(shard, session, node, spec, &args, now, reply);
-                barrier.note(reply, mark);
-            } else if self.replica_position.is_some() {
-                let earlier_entries = shard.effects.slow.len();
-                execute_read(shard, session, node, (spec, &args), now, reply);
-                while shard.effects.slow.len() > earlier_entries {
-                    let entry = shard.effects.slow.remove(earlier_entries);
-                    self.replica_results.get_or_insert_default().hold_log_entry(n, entry);
-                }
-            } else {
-                // Commands with keys are never incremental and never close the connection.
-                dispatch(shard, session, node, Some(spec), &args, now, reply);
-                if shard.effects.blocked.take().is_some() {
-                    // Only CL.THROTTLE gets here, if its limit has changed since it was routed.
-                    reply.error(b"TRYAGAIN The rate limit has just been changed");
-                }
-            }
-            writer.end_reply();
-        }
-
-        shard.waited = WaitTime::default();
-        stopwatch.turn_to(None, shard, node);
-
-        if writer.out.bytes.len() >= next_check {
-            let executed = self.requests.len();
-            self.reply_limit.enforce(shard, run, self.requests.iter(), executed, &mut writer);
-        }
-        if !self.reply_limit.evicted.is_empty() {
-            writer.out.bytes.shrink_to_fit();
-        }
-        self.replies.finish(writer, packer);
-    }
-
     /// The connections that have lost replies to `maxmemory-clients`, and must be closed.
     #[inline]
     pub(super) fn evicted(&self) -> &[u64] {
@@ -484,56 +356,4 @@ impl Part {
 #[inline]
 fn prefetch_start(bytes: &[u8]) {
     store::prefetch_range(bytes.as_ptr(), bytes.len().min(PREFETCHED_BYTES));
-}
-
-/// Prefetches the first keys of the next [`CHUNK`] `requests`.
-#[inline(never)]
-fn prefetch_keys(requests: Requests<'_>, shard: &Shard, hints: &mut [EntryHint; CHUNK]) {
-    let store = &shard.store;
-    let mut keys = [None; CHUNK];
-    let mut count = 0;
-
-    for (key, Request { head, .. }) in keys.iter_mut().zip(requests) {
-        if let Some(at) = head.key() {
-            store.prefetch_head(head.db(), at);
-            *key = Some((head.db(), at));
-        }
-        count += 1;
-    }
-
-    base::spend(count as u64 * REQUEST_NS);
-
-    let keys = &keys[..count];
-    keys.iter().flatten().for_each(|(db, at)| store.prefetch_line(*db, *at));
-    for (key, hint) in keys.iter().zip(hints) {
-        *hint = key.map_or(EntryHint::default(), |(db, at)| store.prefetch_entry(db, at));
-    }
-}
-
-/// Whether a replica can read the only key of `request`, and that has not changed since `position`.
-#[inline(never)]
-fn can_read_at(shard: &Shard, request: &Request<'_>, position: Position, now: Now) -> bool {
-    let head = request.head;
-    let index = if head.is_mget_key() { 0 } else { head.spec().keys.first as usize };
-
-    head.key().is_some_and(|at| {
-        let key = Key { bytes: request.argument(index), at, hint: EntryHint::default() };
-        shard.can_read_at(head.db(), key, position, now)
-    })
-}
-
-/// Replaces `blobs` with the large arguments of `request`, which are the first of `long_arguments`.
-#[inline(never)]
-fn adopt_long_arguments(
-    long_arguments: &mut VecDeque<(u32, u32, SendBlob)>,
-    request: usize,
-    packer: &ToThread<'_>,
-    blobs: &mut Vec<(u32, Blob)>,
-) {
-    blobs.clear();
-
-    while long_arguments.front().is_some_and(|(owner, ..)| *owner as usize == request) {
-        let long = long_arguments.pop_front();
-        blobs.extend(long.map(|(_, index, blob)| (index, packer.blobs.adopt(blob))));
-    }
 }

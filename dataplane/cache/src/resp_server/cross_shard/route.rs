@@ -588,6 +588,7 @@ impl<D: Driver> RequestContext<'_, D> {
                 && it.denied.is_empty()
                 && !it.queue.is_empty()
                 && pace::each(&it.queue).all(has_one_step)
+                && !shards::multi_shard::needs_shared_barrier(shard, &it.queue)
         }) else {
             return false;
         };

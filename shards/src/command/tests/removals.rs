@@ -1,0 +1,185 @@
+//! Commands and scripts that remove elements from a full node. No element may be lost.
+
+use std::cell::Cell;
+
+use base::room::{Room, with_source};
+
+use super::*;
+use crate::reply::Recipient;
+use crate::script::ScriptRequest;
+use crate::test_allocator::{growth, peak_growth};
+
+const UNIT: usize = 2 << 20;
+/// The free memory at which the keys stop growing.
+const FULL_BYTES: usize = 5 * UNIT;
+
+thread_local! {
+    static FREE_AT_START: Cell<usize> = const { Cell::new(0) };
+}
+
+fn room_of(free: usize) -> Option<Room> {
+    Some(Room { free: free as u64, unit: UNIT as u64, has_mostly_keys: true, kept_for_copies: 0 })
+}
+
+/// Runs a command on a node with `free` bytes, which follow the heap.
+fn run_with_free(client: &mut Client, free: usize, line: &str) -> Vec<u8> {
+    let source = || room_of(FREE_AT_START.get().saturating_add_signed(-growth()));
+    FREE_AT_START.set(free);
+
+    // A long script would yield outside a transaction.
+    client.run_line("MULTI");
+    client.run_line(line);
+
+    let mut reply = Reply::default();
+    peak_growth(|| reply = with_source(source, || client.reply("EXEC")));
+    whole(&reply)
+}
+
+fn element(number: usize, len: usize) -> String {
+    format!("{number:010}") + &"x".repeat(len - 10)
+}
+
+/// A client with the list `queue`, on a node whose keys must not grow.
+fn full_queue(elements: usize, len: usize) -> Client {
+    let mut client = Client::new(Settings::default());
+    (0..elements).for_each(|n| _ = client.run_line(&format!("RPUSH queue {}", element(n, len))));
+
+    client.shard.memory_ceiling = 1;
+    client
+}
+
+fn eval(script: &str) -> String {
+    format!("EVAL {} 1 queue", script.replace(' ', "\\_"))
+}
+
+/// Runs `script` with ample room until its first command, and then without room for work.
+fn result_without_room(script: &str) -> String {
+    let mut client = Client::new(Settings::default());
+    let (script, _) = client.shard.scripts.learn(script.as_bytes(), false).unwrap();
+    let args = OwnedArgs::of(&[b"eval", b"", b"0", &[b'x'; 10_000]]);
+    let limits = crate::script::tests::LIMITS;
+    let mut run = client.shard.scripts.begin(script, &args.as_args(), limits, Nanos(0)).unwrap();
+
+    while !matches!(run.advance(), ScriptRequest::Command(_)) {}
+    run.reply().integer(1);
+    with_source(|| room_of(2 * UNIT), || while run.advance() != ScriptRequest::Done {});
+
+    let mut reply = Reply::default();
+    run.finish(&mut reply);
+    String::from_utf8(reply.bytes).unwrap()
+}
+
+#[test]
+fn the_result_of_a_script_that_has_written_needs_no_room() {
+    let build =
+        "local shared = {('s'):rep(99), 'short', {ok = 'fine'}, {map = {key = ('m'):rep(64)}}}
+                 local t = {shared, 7, shared}
+                 for i = 1, 500 do t[#t + 1] = i .. ('x'):rep(1e4) end
+                 t[#t + 1] = {t[4], false}";
+
+    let shared = format!(
+        "*4\r\n$99\r\n{}\r\n$5\r\nshort\r\n+fine\r\n*2\r\n$3\r\nkey\r\n$64\r\n{}\r\n",
+        "s".repeat(99),
+        "m".repeat(64)
+    );
+    let string = |n: usize| {
+        let text = format!("{n}{}", "x".repeat(10_000));
+        format!("${}\r\n{text}\r\n", text.len())
+    };
+    let strings: String = (1..=500).map(string).collect();
+    let expected = format!("*504\r\n{shared}:7\r\n{shared}{strings}*2\r\n{}$-1\r\n", string(1));
+
+    let written = result_without_room(&format!("{build} redis.call('del', 'k') return t"));
+    assert!(written == expected, "{written:.300}");
+
+    let read = result_without_room(&format!("{build} redis.call('get', 'k') return t"));
+    assert!(read.starts_with("-ERR not enough memory"), "{read:.300}");
+}
+
+#[test]
+fn a_result_that_repeats_one_string_does_not_fit() {
+    let script = "local t = {('x'):rep(1e6)} for i = 2, 99 do t[i] = t[1] end
+                  redis.call('del', 'k') return t";
+
+    assert!(result_without_room(script).starts_with("-ERR not enough memory"));
+}
+
+#[test]
+fn a_pop_is_refused_if_its_elements_do_not_fit_into_lua() {
+    let pop = |count: usize| eval(&format!("return redis.call('lpop', KEYS[1], {count})"));
+    let mut client = full_queue(150_000, 10);
+
+    // The reply alone would fit.
+    let refused = run_with_free(&mut client, FULL_BYTES, &pop(150_000));
+    assert!(refused.starts_with(b"*1\r\n-OOM"), "{:.99}", String::from_utf8_lossy(&refused));
+    assert_eq!(client.run_line("LLEN queue"), ":150000");
+
+    assert!(run_with_free(&mut client, FULL_BYTES, &pop(20_000)).starts_with(b"*1\r\n*20000\r\n"));
+}
+
+#[test]
+fn the_pops_of_a_transaction_stop_at_the_end_of_the_room() {
+    let mut client = full_queue(200, 10_000);
+    client.run_line("MULTI");
+    (0..200).for_each(|_| _ = client.run_line("LPOP queue"));
+
+    let replies = with_source(|| room_of(UNIT), || client.run_line("EXEC"));
+    let popped = replies.matches("$10000").count();
+
+    assert!((20..100).contains(&popped), "{popped}");
+    assert_eq!(client.run_line("LLEN queue"), format!(":{}", 200 - popped));
+}
+
+#[test]
+fn only_maxmemory_and_the_end_of_the_room_refuse_a_move() {
+    let script = eval("return redis.call('rpoplpush', KEYS[1], 'work')");
+    let lines = [
+        "LMOVE queue work RIGHT LEFT",
+        "RPOPLPUSH queue work",
+        "BLMOVE queue work RIGHT LEFT 0",
+        "BRPOPLPUSH queue work 0",
+        &script,
+    ];
+
+    let is_success = |reply: String| !reply.contains('-');
+
+    for len in [10, 100_000] {
+        let mut client = full_queue(20, len);
+        let mut run = |free: usize, maxmemory: u64, line: &str| {
+            FREE_AT_START.set(free);
+            client.shard.settings.maxmemory = maxmemory;
+            let both = || [client.run_line(line), client.run_atomically(line)];
+
+            with_source(|| room_of(FREE_AT_START.get()), both).map(is_success)
+        };
+
+        for line in lines {
+            assert_eq!(run(FULL_BYTES, 0, line), [true; 2], "{line}");
+            assert_eq!(run(FULL_BYTES, 1, line), [false; 2], "{line}");
+            assert_eq!(run(UNIT, 0, line), [false; 2], "{line}");
+        }
+        assert_eq!(run(FULL_BYTES, 0, "RPUSH queue new"), [false; 2]);
+        assert_eq!(client.run_line("LLEN work"), ":10");
+    }
+}
+
+#[test]
+fn a_script_that_has_written_may_add_a_unit() {
+    let fill = |command: &str, strings: usize| {
+        result_without_room(&format!(
+            "redis.call('{command}', 'k')
+             local t = {{}} for i = 1, {strings} do t[i] = i .. ARGV[1] end return #t"
+        ))
+    };
+
+    assert_eq!(fill("del", 180), ":180\r\n");
+    assert!(fill("del", 230).contains("not enough memory"));
+    assert!(fill("get", 180).contains("not enough memory"));
+}
+
+#[test]
+fn only_a_small_script_takes_the_last_unit() {
+    let may_add = |bytes| Recipient::WritingScript.may_overdraw(bytes, bytes);
+
+    assert_eq!(with_source(|| room_of(UNIT), || [UNIT / 4, UNIT / 2].map(may_add)), [true, false]);
+}

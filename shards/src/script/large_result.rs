@@ -1,0 +1,187 @@
+//! Moves the result of a script out of Lua, if the node has no room for a copy of it.
+//!
+//! A table of the result may occur twice, or outlive the script, so it must stay intact. The result
+//! is therefore first encoded without its long strings, which go into a table of their own. Then the
+//! strings are copied into their places one by one, and Lua frees those that are done.
+//!
+//! Unsafe because it works directly on Lua's stack, like [`super::api`]. All buffers belong to the
+//! exchange, since Lua may raise an error.
+#![allow(unsafe_code)]
+
+use std::ffi::c_int;
+
+use base::audit;
+use base::room::{self, Need, STEP_BYTES};
+use mlua::{ffi, lua_State};
+use store::pace;
+
+use super::api::bytes_at;
+use super::convert::write_top;
+use super::engine::current;
+use crate::reply::Guard;
+
+/// The stack index of the table of long strings. The script's message handler no longer needs it.
+const STRINGS: c_int = 1;
+/// Length from which a string takes more memory than its entries in the table and in the offsets.
+const LONG_STRING_BYTES: usize = 64;
+
+/// A result whose long strings are still in Lua.
+#[derive(Debug, Default)]
+pub(super) struct LargeResult {
+    /// The encoded result without the long strings, once it is complete.
+    frame: Vec<u8>,
+    /// The offset in `frame` of each long string.
+    offsets: Vec<usize>,
+    string_bytes: usize,
+}
+
+/// Whether the running script has ended, and its result is being moved.
+pub(super) fn is_in_progress() -> bool {
+    // SAFETY: a script runs if there is an exchange, so its host is suspended.
+    unsafe { current().as_ref() }.is_some_and(|exchange| exchange.large_result.is_some())
+}
+
+/// Replaces the script's reply by the value on top of the stack. Returns `false` if that does not fit
+/// either, as when it has one string many times.
+///
+/// # Safety
+/// As in [`super::api`]. The stack holds only the message handler and the result.
+#[cold]
+pub(super) unsafe fn move_to_reply(lua: *mut lua_State) -> bool {
+    // SAFETY: no reference into the exchange is held while Lua runs.
+    unsafe {
+        pace::free_buffer(std::mem::take(&mut (*current()).reply.bytes));
+        (*current()).large_result = Some(Box::default());
+        collect_garbage(lua);
+
+        ffi::lua_createtable(lua, 0, 0);
+        ffi::lua_replace(lua, STRINGS);
+        (*current()).reply.begin_guard(Guard::Lenient);
+        write_top(lua);
+        ffi::lua_settop(lua, STRINGS);
+
+        let is_moved = (*current()).reply.end_guard(Guard::Off).is_ok() && insert_strings(lua);
+        (*current()).large_result = None;
+        is_moved
+    }
+}
+
+/// Encodes the string on top of the stack. A long one is only noted.
+///
+/// # Safety
+/// As in [`super::api`], within [`move_to_reply`].
+#[cold]
+pub(super) unsafe fn write_string(lua: *mut lua_State) {
+    // SAFETY: as above.
+    unsafe {
+        let text = bytes_at(lua, -1).unwrap_or_default();
+        let exchange = &mut *current();
+        let reply = &mut exchange.reply;
+        let result = exchange.large_result.as_mut().filter(|_| text.len() >= LONG_STRING_BYTES);
+        let Some(result) = result else { return reply.bulk(text) };
+
+        let offset = reply.bulk_frame(text.len());
+        let must_grow = result.offsets.len() == result.offsets.capacity();
+        if must_grow && !room::has(Need::Completion, 2 * size_of_val(&result.offsets[..])) {
+            reply.guard = Guard::Cut;
+        }
+        if reply.guard == Guard::Cut {
+            return;
+        }
+
+        result.offsets.push(offset);
+        result.string_bytes += text.len();
+
+        let index = result.offsets.len() as ffi::lua_Integer;
+        ffi::lua_pushvalue(lua, -1);
+        ffi::lua_rawseti(lua, STRINGS, index);
+    }
+}
+
+/// Builds the reply from the frame, which is now in its place, and the long strings.
+unsafe fn insert_strings(lua: *mut lua_State) -> bool {
+    // SAFETY: as above. The allocator only reads whether there is a large result.
+    unsafe {
+        let Some(result) = (*current()).large_result.as_deref_mut() else { return false };
+        result.frame = std::mem::take(&mut (*current()).reply.bytes);
+        let result: *const LargeResult = result;
+
+        let lua_bytes = (ffi::lua_gc(lua, ffi::LUA_GCCOUNT, 0) as usize) << 10;
+        if (*result).string_bytes > lua_bytes.saturating_add(room::left(Need::Completion)) {
+            return false;
+        }
+
+        // The buffer takes memory only as it is filled, and must not be copied to grow.
+        let len = (*result).frame.len() + (*result).string_bytes;
+        if audit::exempt(|| (*current()).reply.bytes.try_reserve_exact(len)).is_err() {
+            return false;
+        }
+
+        let mut budget = CopyBudget::default();
+        let mut copied = 0;
+        for (index, &offset) in (1..).zip(&(*result).offsets) {
+            pace::item();
+            ffi::lua_rawgeti(lua, STRINGS, index);
+            let text = bytes_at(lua, -1).unwrap_or_default();
+            if !budget.take(lua, offset - copied + text.len()) {
+                return false;
+            }
+
+            pace::extend(&mut (*current()).reply.bytes, &(&(*result).frame)[copied..offset]);
+            pace::extend(&mut (*current()).reply.bytes, text);
+            copied = offset;
+
+            ffi::lua_pop(lua, 1);
+            ffi::lua_pushnil(lua);
+            ffi::lua_rawseti(lua, STRINGS, index);
+        }
+
+        let rest = &(&(*result).frame)[copied..];
+        let has_room = budget.take(lua, rest.len());
+        if has_room {
+            pace::extend(&mut (*current()).reply.bytes, rest);
+        }
+        has_room
+    }
+}
+
+/// Gets the room for the reply as it is filled, by freeing the strings that it already has.
+#[derive(Default)]
+struct CopyBudget {
+    /// The bytes that may be copied without a question.
+    credit: usize,
+    /// The bytes that have been copied since the last collection.
+    garbage: usize,
+}
+
+impl CopyBudget {
+    /// Whether `bytes` more may be copied.
+    unsafe fn take(&mut self, lua: *mut lua_State, bytes: usize) -> bool {
+        if self.credit < bytes {
+            let wanted = bytes + STEP_BYTES;
+
+            // A collection visits all strings, so it waits until it frees a good part of a unit.
+            let need = if self.garbage < room::unit() / 2 { Need::Completion } else { Need::Work };
+            if !room::has(need, wanted) {
+                // SAFETY: as above.
+                unsafe { collect_garbage(lua) };
+                self.garbage = 0;
+            }
+
+            if !room::claim(Need::Completion, wanted) {
+                return false;
+            }
+            self.credit = wanted;
+        }
+
+        self.credit -= bytes;
+        self.garbage += bytes;
+        true
+    }
+}
+
+unsafe fn collect_garbage(lua: *mut lua_State) {
+    // SAFETY: as above.
+    unsafe { ffi::lua_gc(lua, ffi::LUA_GCCOLLECT, 0) };
+    room::reclaim();
+}
