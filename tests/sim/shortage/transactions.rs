@@ -1,14 +1,17 @@
 //! Transactions that read data and then remove it, on a node that is short of room.
 
+use std::collections::BTreeSet;
+
 use driver::sim::Rng;
 use shards::room::{Room, Source, with_source};
 
 use super::{Scene, no_room};
 
 /// The number of elements of a list, or of strings in a set of keys.
-const ELEMENTS: usize = 40;
-/// Together, the elements exceed the reply that a transaction gets without room.
-const LONG_ELEMENT_BYTES: usize = 20_000;
+const ELEMENTS: usize = 44;
+/// Together, the elements exceed the reply that a transaction gets without room. A longer
+/// string would be sent without a copy.
+const LONG_ELEMENT_BYTES: usize = 15_000;
 /// The start of the counter that is incremented after each command. Its replies separate theirs.
 const COUNTER: usize = 7_000_000;
 
@@ -109,8 +112,14 @@ fn run_transaction(
     (1..=lines.len()).map(&mut next_reply).collect()
 }
 
-/// Checks the transaction of `seed`, and returns whether each of its removals was refused.
-fn check_transaction(seed: u64, shards: u16) -> Vec<bool> {
+/// How one read of a transaction has ended.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Outcome {
+    read: &'static str,
+    is_refused: bool,
+}
+
+fn check_transaction(seed: u64, shards: u16) -> Vec<Outcome> {
     let mut rng = Rng::new(seed);
     let mut scene = Scene::new(shards);
     let client = scene.connect();
@@ -152,7 +161,8 @@ fn check_transaction(seed: u64, shards: u16) -> Vec<bool> {
         // GETDEL needs room of its own.
         let may_differ = take.removal.starts_with("GETDEL");
         assert!(is_refused == read.starts_with('-') || may_differ, "{context}: {read:.80}");
-        is_refused
+
+        Outcome { read: take.read, is_refused: read.starts_with('-') }
     };
     takes.iter().zip(before).map(check_take).collect()
 }
@@ -161,10 +171,11 @@ fn check_transaction(seed: u64, shards: u16) -> Vec<bool> {
 #[ignore = "ci: slow"]
 fn a_transaction_removes_only_what_it_has_returned() {
     for shards in [1, 4] {
-        let refused: Vec<_> = (0..40).flat_map(|seed| check_transaction(seed, shards)).collect();
-        let count = refused.iter().filter(|it| **it).count();
+        let outcomes: BTreeSet<_> =
+            (0..40).flat_map(|seed| check_transaction(seed, shards)).collect();
 
-        assert!(count > 10 && refused.len() - count > 10, "{count} of {}", refused.len());
+        // Each read, and MGET, has both succeeded and failed.
+        assert_eq!(outcomes.len(), 2 * (Take::LIST_READS.len() + 1), "{outcomes:?}");
     }
 }
 
