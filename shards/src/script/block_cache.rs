@@ -121,7 +121,7 @@ impl FreeLists {
 
         let script = recipient();
         let ask = if bytes > STEP_BYTES { room::raise_claim } else { room::has };
-        let need = if large_result::is_in_progress() { Need::Completion } else { Need::Work };
+        let need = if large_result::is_returning() { Need::Completion } else { Need::Work };
         let mut has_room = ask(need, wanted)
             || total <= small_work_bytes()
             || script.may_complete(total - self.granted_before_write, wanted);

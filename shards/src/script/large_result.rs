@@ -35,10 +35,12 @@ pub(super) struct LargeResult {
     string_bytes: usize,
 }
 
-/// Whether the running script has ended, and its result is being moved.
-pub(super) fn is_in_progress() -> bool {
+/// Whether the running script has ended, and its result is being encoded or moved.
+pub(super) fn is_returning() -> bool {
     // SAFETY: a script runs if there is an exchange, so its host is suspended.
-    unsafe { current().as_ref() }.is_some_and(|exchange| exchange.large_result.is_some())
+    let Some(exchange) = (unsafe { current().as_ref() }) else { return false };
+
+    exchange.reply.guard != Guard::Off || exchange.large_result.is_some()
 }
 
 /// Replaces the script's reply by the value on top of the stack. Returns `false` if that does not fit
