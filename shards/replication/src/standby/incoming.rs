@@ -69,6 +69,11 @@ impl IncomingStream {
         self.input.message_bytes().saturating_add(self.input.missing_bytes())
     }
 
+    /// The memory that the unfinished message and its copy take together.
+    pub(super) fn peak_bytes(&self) -> usize {
+        self.input.message_bytes().saturating_mul(2)
+    }
+
     /// Consumes the next bytes of the stream. After an error, the finished batches are still valid.
     pub(super) fn receive(
         &mut self,

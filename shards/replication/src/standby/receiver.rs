@@ -87,9 +87,9 @@ pub(super) struct Receiver {
     max_bytes: u64,
     /// Since when the next response has not fitted.
     full_since: Option<Nanos>,
-    /// Whether the standby asks for a full resync, since the deletions that would make room follow
-    /// writes for which it has none.
-    wants_new_copy: bool,
+    /// The room that the standby has lacked for too long. Until that returns, it asks for a full
+    /// resync, since the deletions that would make room follow the writes that do not fit.
+    lacked_bytes: Option<u64>,
 }
 
 impl Receiver {
@@ -106,7 +106,7 @@ impl Receiver {
             stream: None,
             max_bytes: FIRST_RESPONSE_BYTES,
             full_since: None,
-            wants_new_copy: false,
+            lacked_bytes: None,
         }
     }
 
@@ -183,17 +183,25 @@ impl Receiver {
     /// Pulls if the response fits. A standby cannot refuse a write, so it falls behind instead.
     fn pull_within_room(&mut self, cx: &mut Tick<'_>) {
         let now = cx.now.mono;
-        let has_room = cx.keys.room.is_none_or(|room| room > self.needed_bytes());
+        let fits = |bytes: u64| cx.keys.room.is_none_or(|room| room > bytes);
+        self.lacked_bytes.take_if(|bytes| fits(*bytes));
+
+        let has_room = fits(self.needed_bytes());
         self.full_since = (!has_room).then(|| self.full_since.unwrap_or(now));
 
         if self.full_since.take_if(|since| now.since(*since) >= ROOM_TIMEOUT).is_some() {
-            self.wants_new_copy = true;
-            self.stream = None;
+            // The received part of the message is freed with the stream, and would be needed again.
+            let peak_bytes = self.stream.take().map_or(0, |stream| stream.peak_bytes() as u64);
+            self.lacked_bytes = self.lacked_bytes.max(Some(peak_bytes));
             self.lag.end_session();
         }
-        if has_room || self.wants_new_copy {
+        if has_room || self.wants_new_copy() {
             self.pull(cx);
         }
+    }
+
+    fn wants_new_copy(&self) -> bool {
+        self.lacked_bytes.is_some()
     }
 
     /// The further memory that the message which is arriving will take.
@@ -204,6 +212,7 @@ impl Receiver {
     fn pull(&mut self, cx: &mut Tick<'_>) {
         let (call, position) = (cx.next_id(), self.position());
         let may_resync = self.is_saved || self.contents.is_partial();
+        let wants_new_copy = self.wants_new_copy();
         // A late repeat of a session's first request could begin a different stream under its ID.
         self.stream.take_if(|stream| stream.received == 0);
         let stream =
@@ -214,12 +223,12 @@ impl Receiver {
             session: stream.session,
             received: stream.received,
             // A source of an older release would continue the copy.
-            max_bytes: if self.wants_new_copy { 0 } else { self.max_bytes },
+            max_bytes: if wants_new_copy { 0 } else { self.max_bytes },
             position,
             source_epoch: self.contents.source_epoch(),
             may_resync: stream.may_resync,
             lag: self.lag.lag(cx.now.mono),
-            capacity: self.wants_new_copy.then_some(cx.keys.key_capacity),
+            capacity: wants_new_copy.then_some(cx.keys.key_capacity),
         };
         self.activity = Activity::Pulling(call, cx.now.mono);
         cx.actions.push(StandbyAction::Pull(call, pull.encode()));
@@ -229,7 +238,7 @@ impl Receiver {
         let unreadable = |error| (Some(PairProblem::Unreadable(error)), ERROR_DELAY);
         let response = Response::decode(response);
         if matches!(response, Some((Response::Stream(_) | Response::TooLarge, _))) {
-            self.wants_new_copy = false;
+            self.lacked_bytes = None;
             self.full_since = None;
         }
 

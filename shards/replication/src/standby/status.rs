@@ -51,8 +51,8 @@ pub enum PairProblem {
     SourceLostKeys,
     /// The standby has stopped for lack of memory.
     #[error(
-        "has more keys than fit into this standby's memory. Delete keys there or raise the limit here; \
-         the standby then catches up by itself"
+        "has more keys than fit into this standby's free memory. Delete keys there or raise the limit \
+         here; the standby then catches up by itself"
     )]
     TooLarge,
     /// The keys cannot be saved before a full resync.

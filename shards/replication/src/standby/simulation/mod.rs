@@ -164,6 +164,24 @@ fn a_full_standby_keeps_its_copy_until_the_keys_of_its_source_fit() {
 }
 
 #[test]
+fn a_standby_whose_room_returns_during_a_cut_continues_its_copy() {
+    let mut world = following();
+    let resyncs = world.totals.resyncs;
+    world.has_clients = false;
+    world.clusters[WEST].is_full = true;
+    world.cut_until = usize::MAX;
+    world.run(12_000);
+
+    world.clusters[WEST].is_full = false;
+    world.run(6_000);
+    world.cut_until = 0;
+    world.run(6_000);
+
+    assert_eq!(world.settle(), Some(EAST));
+    assert_eq!(world.totals.resyncs, resyncs);
+}
+
+#[test]
 fn a_source_keeps_its_backlog_only_for_a_standby_that_keeps_up() {
     let is_awaited =
         |world: &World| world.clusters[EAST].pair.sent(millis(world.time as u64)).is_some();
