@@ -13,12 +13,14 @@
 
 mod container;
 mod heap;
+#[cfg(test)]
+mod tests;
 
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use base::ids::{ShardId, SlotId};
 use base::partition::Partition;
@@ -31,8 +33,8 @@ use store::snapshot::{ChunkHead, Positions};
 use store::{ScanCursor, Store};
 
 use super::port::Wake;
-use container::Container;
 pub use container::KeysExceedLimit;
+use container::{Container, NEIGHBOUR_TIMEOUT, STEP_BYTES, Shortage};
 use heap::HeapTrimmer;
 use lock_free::channel::ring::{Receiver, Sender, ring};
 
@@ -56,6 +58,8 @@ const MAX_EXPANSION: usize = 8;
 const CHECKED_RECORD_BYTES: usize = driver::MMAP_THRESHOLD_BYTES;
 /// Interval at which the recovery thread checks on a shard that it waits for.
 const POLL_INTERVAL: Duration = Duration::from_micros(100);
+/// Interval at which it reads the container's memory while it waits for other processes.
+const NEIGHBOUR_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A message from the recovery thread to a shard.
 enum LoadItem {
@@ -238,6 +242,25 @@ struct Round {
     previous: Option<flume::Receiver<()>>,
     /// Whether the container may lack room for two rounds of the usual size.
     is_tight: bool,
+    /// Whether the container had no room for another tight round.
+    is_full: bool,
+}
+
+/// Whether all `records` remove keys or elements.
+fn only_removes(mut records: &[u8]) -> bool {
+    use Part::{FieldsRemoved, MembersRemoved, ScoresRemoved, TakenOut};
+
+    std::iter::from_fn(|| Record::next(&mut records).ok()?).all(|record| {
+        matches!(
+            record,
+            Record::Removed { .. }
+                | Record::Emptied { .. }
+                | Record::Part {
+                    part: FieldsRemoved | MembersRemoved | ScoresRemoved | TakenOut,
+                    ..
+                }
+        )
+    })
 }
 
 /// Whether the first of `records` may need as much memory in the store as its own length.
@@ -270,7 +293,7 @@ impl LoadRouter {
 
     /// Makes loading fail before it would exceed the limit of one of the `cgroups`.
     pub fn limit_memory(&mut self, cgroups: Vec<PathBuf>) {
-        self.container = Container::new(cgroups);
+        self.set_container(Container::new(cgroups));
     }
 }
 
@@ -314,6 +337,12 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
         )
     }
 
+    fn set_container(&mut self, container: Container) {
+        self.container = container;
+        // Nothing is known of its memory until the first round has ended.
+        self.round.is_tight = true;
+    }
+
     /// The number of shards that get keys.
     pub(super) fn key_shards(&self) -> u16 {
         self.partition.key_shards()
@@ -332,6 +361,7 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
         let mut rest = records;
         while !rest.is_empty() {
             let (chunk, after) = split_records(rest, CHUNK_BYTES);
+            self.admit(chunk)?;
             for shard in homes.clone() {
                 // Each shard skips the slots that it does not own.
                 self.send(ShardId(shard), LoadItem::Chunk(head.from..head.to, chunk.to_vec()))?;
@@ -347,6 +377,7 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
         let Some(home) = self.home_of_long_record(&piece) else { return self.chunk(head, &piece) };
 
         let bytes = piece.len();
+        self.admit(&piece)?;
         self.make_room(bytes)?;
         self.send(home, LoadItem::Chunk(head.from..head.to, piece))?;
         self.add_to_round(bytes)
@@ -358,6 +389,7 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
 
         let bytes = piece.len();
         if at > self.snapshot_end && adds_elements(&piece) {
+            self.admit(&piece)?;
             self.make_room(bytes)?;
         }
         self.end_batch(home, at, 1)?;
@@ -367,16 +399,48 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
 
     /// Fails unless the container has room for `bytes` of a long record.
     pub(super) fn make_room(&mut self, bytes: usize) -> Result<(), Stopped> {
-        if bytes < CHECKED_RECORD_BYTES || self.container.missing_bytes(bytes) == 0 {
+        if bytes < CHECKED_RECORD_BYTES {
             return Ok(());
+        }
+
+        match self.lasting_shortage(bytes)? {
+            Some(Shortage { missing, .. }) => Err(Stopped::Load(LoadError::LongRecord { missing })),
+            None => Ok(()),
+        }
+    }
+
+    /// Fails if the container is full, unless the `records` make room.
+    fn admit(&mut self, records: &[u8]) -> Result<(), Stopped> {
+        if !self.round.is_full || only_removes(records) {
+            return Ok(());
+        }
+        if let Some(shortage) = self.lasting_shortage(STEP_BYTES)? {
+            return Err(Stopped::Full(shortage.into()));
+        }
+
+        self.round.is_full = false;
+        Ok(())
+    }
+
+    /// The shortage that `bytes` more would cause, even after the shards have caught up, the heap has
+    /// been trimmed, and other processes have had time to end a peak.
+    fn lasting_shortage(&mut self, bytes: usize) -> Result<Option<Shortage>, Stopped> {
+        if self.container.shortage(bytes).is_none() {
+            return Ok(None);
         }
 
         self.drain()?;
         driver::trim::trim_heap();
 
-        match self.container.missing_bytes(bytes) {
-            0 => Ok(()),
-            missing => Err(Stopped::Load(LoadError::LongRecord { missing })),
+        let deadline = Instant::now() + NEIGHBOUR_TIMEOUT;
+        loop {
+            let shortage = self.container.shortage(bytes);
+            if !shortage.is_some_and(Shortage::is_foreign) || Instant::now() >= deadline {
+                return Ok(shortage);
+            }
+
+            self.check()?;
+            std::thread::sleep(NEIGHBOUR_INTERVAL);
         }
     }
 
@@ -406,7 +470,7 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
             self.wait_for_all(&previous)?;
         }
 
-        self.round.is_tight = self.container.missing_bytes(2 * limit * MAX_EXPANSION) > 0;
+        self.round.is_tight = self.container.shortage(2 * limit * MAX_EXPANSION).is_some();
 
         // A long record must be gone before the next one is read.
         if std::mem::take(&mut self.round.bytes) >= 2 * limit || self.round.is_tight {
@@ -418,9 +482,7 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
         if let Some(trimmer) = &mut self.trimmer {
             trimmer.check(self.shared.key_bytes.load(Ordering::Relaxed));
         }
-        if self.round.is_tight {
-            self.container.check().map_err(Stopped::Full)?;
-        }
+        self.round.is_full = self.round.is_tight && self.container.shortage(STEP_BYTES).is_some();
         Ok(())
     }
 
@@ -441,6 +503,8 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
     }
 
     fn route(&mut self, at: Position, records: &[u8]) -> Result<(), Stopped> {
+        self.admit(records)?;
+
         if self.partition.is_single() {
             self.batches[0].records().push_encoded(records);
         } else {
