@@ -17,6 +17,7 @@ use shards::settings::Settings;
 use shards::time::{Nanos, Now};
 use storage::port::JournalPort;
 use store::persistence::Durability;
+use store::snapshot::{expire_write_pause, pauses_writes};
 
 use super::disk::{Disk, read_checkpoint};
 use super::frames::Hello;
@@ -314,6 +315,11 @@ impl Service {
     }
 
     fn replicate(&mut self, session: &mut Session, now: Now) -> Wait {
+        // The shards of a replica may sleep through the deadline, which is on their clock.
+        if pauses_writes() {
+            expire_write_pause(driver::clock::monotonic());
+        }
+
         let is_stalled = self.node.stores.is_stalled(now.mono);
         let gathers = self.node.stores.shared.thread_gathers.load(Ordering::Relaxed);
         if !gathers {

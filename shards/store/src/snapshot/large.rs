@@ -100,15 +100,16 @@ impl LargeCollectionWriter {
         // Commands that do not wait keep restarting the scan, so the others get their turn again.
         if self.attempts >= 2 * MAX_ATTEMPTS {
             self.attempts = 0;
-            self.pause = None;
+            if let Some(pause) = self.pause.take() {
+                pause.abandon();
+            }
         }
         if self.attempts < MAX_ATTEMPTS {
             return false;
         }
 
         // The buffer moves while it grows.
-        let has_room = self.pause.is_none()
-            && room::claim(Need::Work, 2 * self.value_bytes(store, self.strings));
+        let has_room = room::claim(Need::Work, 2 * self.value_bytes(store, self.strings));
         if !has_room {
             self.pause.get_or_insert_with(|| WritePause).renew();
         }

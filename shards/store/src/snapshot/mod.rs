@@ -23,4 +23,4 @@ mod write_pause;
 pub use chunk::{CHUNK_HEAD_BYTES, Chunk, ChunkHead, ChunkKind};
 pub use positions::{IncompleteSnapshot, Positions, places};
 pub use walk::Walk;
-pub use write_pause::{expire_write_pause, pauses_writes};
+pub use write_pause::{expire_write_pause, pauses_writes, take_abandoned_pause};

@@ -5,7 +5,7 @@
 
 #![forbid(unsafe_code)]
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use base::time::Nanos;
 
@@ -18,6 +18,7 @@ const RENEWED: u64 = u64::MAX;
 
 /// The end of the pause in this process, whose shards share one limit of memory.
 static DEADLINE: AtomicU64 = AtomicU64::new(NOT_PAUSED);
+static WAS_ABANDONED: AtomicBool = AtomicBool::new(false);
 
 /// Whether a snapshot or a resync needs clients that add data, and a replica's primary, to wait.
 #[inline]
@@ -37,6 +38,11 @@ pub fn expire_write_pause(now: Nanos) {
     let _ = DEADLINE.fetch_update(Relaxed, Relaxed, next);
 }
 
+/// Whether a pause has ended in vain since the last call, because its key kept changing.
+pub fn take_abandoned_pause() -> bool {
+    WAS_ABANDONED.swap(false, Relaxed)
+}
+
 /// The pause of one scan. Dropping it releases the writers, until another scan renews its own.
 #[derive(Clone, Debug)]
 pub(super) struct WritePause;
@@ -45,6 +51,11 @@ impl WritePause {
     /// Makes [`pauses_writes`] true until the scan's next step is due.
     pub(super) fn renew(&self) {
         DEADLINE.store(RENEWED, Relaxed);
+    }
+
+    /// Ends the pause although the scan has not finished its key.
+    pub(super) fn abandon(self) {
+        WAS_ABANDONED.store(true, Relaxed);
     }
 }
 

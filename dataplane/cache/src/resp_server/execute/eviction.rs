@@ -6,7 +6,7 @@ use driver::Driver;
 use replication::millis;
 use shards::room::{self, STEP_BYTES};
 use shards::time::Nanos;
-use store::snapshot::{expire_write_pause, pauses_writes};
+use store::snapshot::{expire_write_pause, pauses_writes, take_abandoned_pause};
 
 use crate::resp_server::RespServer;
 use crate::shard::Context;
@@ -107,6 +107,12 @@ impl RespServer {
         expire_write_pause(cx.now.mono);
 
         let awaited = std::mem::replace(&mut self.eviction.awaits_scan, pauses_writes());
+        if awaited && take_abandoned_pause() {
+            tracing::warn!(
+                "a snapshot or resync starts a large key again: it keeps changing, and there is no \
+                 memory to copy it at once"
+            );
+        }
         if awaited && !self.eviction.is_behind() {
             self.resume_writers(cx);
         }

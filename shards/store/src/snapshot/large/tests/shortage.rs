@@ -4,7 +4,7 @@ use base::room::{self, Room};
 
 use super::*;
 use crate::snapshot::write_pause::STEP_TIMEOUT;
-use crate::snapshot::{expire_write_pause, pauses_writes};
+use crate::snapshot::{expire_write_pause, pauses_writes, take_abandoned_pause};
 
 fn full() -> Option<Room> {
     Some(Room { free: 0, unit: 1, has_mostly_keys: true, kept_for_copies: 0 })
@@ -39,6 +39,7 @@ fn writers_pause_instead_of_a_busy_collection_being_copied_whole() {
             }
             assert_eq!(pauses_writes(), is_paused);
         }
+        assert!(take_abandoned_pause());
 
         expire_write_pause(NOW.mono);
         assert!(pauses_writes());
@@ -53,6 +54,19 @@ fn writers_pause_instead_of_a_busy_collection_being_copied_whole() {
     assert!(!pauses_writes());
     assert!(shard.longest < 100_000, "{} bytes in one step", shard.longest);
     assert!(shard.restart(1) == content(&shard.store));
+
+    // The pause belongs to the process, so this cannot be a test of its own.
+    let mut shard = Shard::new();
+    push(&mut shard, 2_000, &[1; 200]);
+    room::with_source(full, || {
+        while !pauses_writes() {
+            shard.snapshot_step();
+            shard.store.recorder.as_mut().unwrap().note_unrecorded(&removal);
+        }
+    });
+
+    shard.snapshot_step();
+    assert!(!pauses_writes(), "with room, the key is copied at once");
 }
 
 #[test]
