@@ -25,6 +25,8 @@ use crate::store::{
 /// Size at which the journal record of a whole collection is ended, and the remaining items
 /// continue in a new record.
 const PIECE_BYTES: usize = 1 << 20;
+/// Size up to which a record of a hash takes further changes of its kind.
+const JOINED_BYTES: usize = 16 << 10;
 
 /// The kind of an incremental change to a collection in a journal record. Each variant describes
 /// how the record's payload items are encoded.
@@ -172,22 +174,42 @@ pub(crate) struct PartLog<'a> {
     pub(crate) key: &'a [u8],
     /// Counter of the changed fields, members or elements.
     pub(crate) changes: &'a mut u64,
-    /// The kind of the previously recorded change to the collection, if any.
-    pub(crate) last: Option<Part>,
+    /// The previous record of the collection, if any.
+    pub(crate) last: Option<LastRecord>,
+}
+
+/// The latest record of a [`PartLog`].
+#[derive(Clone, Copy)]
+pub(crate) struct LastRecord {
+    part: Part,
+    /// Its offset in the output.
+    start: usize,
 }
 
 impl PartLog<'_> {
-    /// Appends one change record, whose items `write` encodes.
+    /// Appends one change, whose items `write` encodes.
     pub(crate) fn note(&mut self, part: Part, write: impl FnOnce(&mut Vec<u8>)) {
         // Setting a field and then its expiry counts as one change.
-        let continues = part == Part::FieldsExpire && self.last == Some(Part::FieldsSet);
+        let continues =
+            part == Part::FieldsExpire && self.last.is_some_and(|it| it.part == Part::FieldsSet);
         *self.changes += u64::from(!continues);
-        self.last = Some(part);
 
         pace::keep_room(self.out);
-        let start = begin(self.out, part, self.db, self.slot, self.key);
+        let start = match self.last {
+            Some(last) if self.may_join(last, part) => last.start,
+            _ => begin(self.out, part, self.db, self.slot, self.key),
+        };
+        self.last = Some(LastRecord { part, start });
+
         write(self.out);
         finish(self.out, start);
+    }
+
+    /// The fields of one command share a record, since a replay repacks a small hash for each record.
+    fn may_join(&self, last: LastRecord, part: Part) -> bool {
+        matches!(part, Part::FieldsSet | Part::FieldsRemoved | Part::FieldsExpire)
+            && part == last.part
+            && self.out.len() - last.start < JOINED_BYTES
     }
 }
 

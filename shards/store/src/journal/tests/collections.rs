@@ -196,6 +196,26 @@ fn a_very_large_collection_is_divided() {
 }
 
 #[test]
+fn the_expiry_times_of_a_small_hash_share_a_record() {
+    let mut store = store();
+    let key = store.hasher().key(b"hash");
+    let fill = |hash: &mut Change<'_, Hash>| {
+        for n in 0..50 {
+            hash.set(format!("{n}").as_bytes(), b"value", Expiry::At(UnixMs(5_000 + n)));
+        }
+    };
+    store.change(DB, key, &Packing::default(), NOW, fill).unwrap();
+
+    let mut records = Records::default();
+    records.push_entry(&store.stored_entry(DB, key).unwrap(), &mut BlobExports::new(ShardId(0)));
+    assert_eq!(Record::all(records.bytes()).len(), 2);
+
+    let mut other = self::store();
+    loader().chunk(&mut other, records.bytes(), NOW).unwrap();
+    assert_eq!(content(&mut other), content(&mut store));
+}
+
+#[test]
 fn malformed_items_are_rejected() {
     let mut store = store();
     let key = &b"k"[..];
