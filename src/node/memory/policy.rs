@@ -16,6 +16,8 @@ const HTTP_UNITS: u64 = 5;
 const HTTP_BURST_BYTES: u64 = 512 << 20;
 /// The units that the keys leave free for copies of elements anyway.
 const COPY_UNITS: u64 = 2;
+/// The copies of an element of up to a unit that queues and the heap may hold.
+const QUEUED_COPIES: u64 = 6;
 
 /// The state of the memory, in bytes.
 #[derive(Clone, Copy, Debug)]
@@ -102,11 +104,14 @@ pub(super) fn room_for_copies(longest_element: u64, shards: u64, limit: u64) -> 
     let unit = Room::unit_of(limit);
 
     // In a snapshot or a resync, each shard holds one copy, and another is on its way.
-    let copies = (shards + 1) * longest_element;
+    let copies = shards + 1;
     // A replica queues some more, and the heap keeps freed ones, unless they are huge.
-    let queued = 6 * longest_element.min(unit);
+    let ordinary = (copies + QUEUED_COPIES) * longest_element.min(unit);
+    let huge = copies * longest_element;
 
-    (copies + queued).saturating_sub(COPY_UNITS * unit)
+    // The last units serve the rest of the node while a huge element is copied.
+    let kept = ordinary.saturating_sub(COPY_UNITS * unit);
+    if longest_element > unit { kept.max(huge) } else { kept }
 }
 
 /// The bytes that keys and caches must leave free for idle clients, which may all become active at once.
@@ -167,7 +172,7 @@ mod tests {
     fn only_long_elements_take_room_from_the_keys() {
         let kept = |element| room_for_copies(element, 1, 1_000 * MB) / MB;
 
-        assert_eq!([2 * MB, 10 * MB, 100 * MB].map(kept), [0, 60, 240]);
+        assert_eq!([2 * MB, 10 * MB, 30 * MB, 100 * MB].map(kept), [0, 60, 60, 200]);
     }
 
     #[test]
