@@ -354,13 +354,22 @@ impl Replicator {
     /// The most room among the other healthy replicas that are in sync, where `u64::MAX` is ample.
     /// `None` without such a replica.
     pub fn roomiest_replica(&self) -> Option<NodeRoom> {
+        self.most_room(|health| health != Health::Faulted)
+    }
+
+    /// The room that limits a primary's keys. Without a healthy replica the set needs a faulted one.
+    pub fn limiting_room(&self) -> Option<NodeRoom> {
+        self.roomiest_replica().or_else(|| self.most_room(|_| true))
+    }
+
+    fn most_room(&self, is_candidate: impl Fn(Health) -> bool) -> Option<NodeRoom> {
         let cx = &self.cx;
         let (primary, _) = self.serving_primary()?;
 
         let replicas = cx.view.set.in_sync.keys().filter(|node| ![primary, cx.me].contains(node));
         replicas
             .filter_map(|node| cx.peers.status(*node, cx.now))
-            .filter(|status| status.health != Health::Faulted)
+            .filter(|status| is_candidate(status.health))
             .map(|status| status.room.unwrap_or(NodeRoom { key_ceiling: u64::MAX, free: u64::MAX }))
             .reduce(|first, second| NodeRoom {
                 key_ceiling: first.key_ceiling.max(second.key_ceiling),
@@ -540,6 +549,11 @@ impl Replicator {
     /// Whether this node is listed as in sync in the cluster state committed through Raft.
     pub fn is_in_sync(&self) -> bool {
         self.cx.is_in_sync()
+    }
+
+    /// Whether the set counts on this node's keys. Unlike [`Self::is_in_sync`], it outlasts a restart.
+    pub fn is_listed(&self) -> bool {
+        self.cx.view.set.in_sync.contains_key(&self.cx.me)
     }
 
     /// The replication offset that `node` last reported, if it is reachable.

@@ -342,8 +342,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_control_plane_recognizes_a_dropped_copy() {
+    fn the_control_plane_recognizes_a_replica_without_memory() {
         assert_eq!(dataplane::replication::LACKS_MEMORY, CacheStatus::LACKS_MEMORY);
+        assert_eq!(dataplane::replication::AWAITS_MEMORY, CacheStatus::AWAITS_MEMORY);
     }
 
     #[test]

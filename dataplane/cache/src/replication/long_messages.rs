@@ -8,14 +8,12 @@ use shards::room;
 use shards::time::Nanos;
 
 use super::links::Links;
+use super::memory_guard::Obstacle;
 
 /// Size up to which the node's reserve has room for a message and its copy.
 const SHORT_BYTES: usize = 512 << 10;
-/// How long a replica that is not in sync rejects the same message before it gives up its copy.
+/// How long a replica rejects the same message before it counts as blocked.
 const REJECTION_TIMEOUT: Nanos = millis(2_000);
-/// The same if the set cannot spare the copy, or other processes hold much of the missing memory. No
-/// peak should cost it, but the message must not block the writes behind it for good.
-const LAST_RESORT_TIMEOUT: Nanos = millis(30_000);
 
 #[derive(Debug, Default)]
 pub(super) struct LongMessages {
@@ -28,39 +26,42 @@ fn fits(bytes: usize) -> bool {
 }
 
 impl LongMessages {
-    /// Makes room for the longest incoming message, or rejects it. Returns `true` if this replica
-    /// cannot go on with its copy of the keys. Other processes hold `foreign_bytes` of its memory.
+    /// Makes room for the longest incoming message, or rejects it. Returns what keeps this
+    /// replica from going on, if anything does. Other processes hold `foreign_bytes` of its memory.
     pub(super) fn check(
         &mut self,
         replicator: &mut Replicator,
         links: &mut Links,
         foreign_bytes: u64,
         now: Nanos,
-    ) -> bool {
-        let Some((bytes, sender)) = links.longest_incoming() else { return false };
+    ) -> Option<Obstacle> {
+        let (bytes, sender) = links.longest_incoming()?;
         if bytes <= SHORT_BYTES || fits(bytes) {
-            return false;
+            return None;
         }
 
         replicator.drop_backlog();
         driver::trim::trim_heap();
         if fits(bytes) {
-            return false;
+            return None;
         }
 
         links.reject_incoming(sender);
         let progress = replicator.progress();
         let is_foreign = foreign_bytes >= bytes as u64 / 2;
 
-        // The primary removes a replica that makes no progress, unless the set needs it.
-        let is_needed = replicator.is_in_sync();
-        let timeout = if is_needed || is_foreign { LAST_RESORT_TIMEOUT } else { REJECTION_TIMEOUT };
+        let Some(offset) = progress.offset else {
+            // A resync has no copy to lose, and must not start again at once.
+            return progress.resync_percent.map(|_| Obstacle::OwnMemory);
+        };
 
-        match progress.offset {
-            // The message may be a PUBLISH, which is not sent again.
-            Some(offset) => progress.lag > 0 && self.note_rejection(offset, now) >= timeout,
-            None => progress.resync_percent.is_some(),
-        }
+        // The message may be a PUBLISH, which is not sent again.
+        let is_blocked = progress.lag > 0 && self.note_rejection(offset, now) >= REJECTION_TIMEOUT;
+        is_blocked.then_some(if is_foreign {
+            Obstacle::OtherProcesses
+        } else {
+            Obstacle::OwnMemory
+        })
     }
 
     /// Returns the time since the first rejection while the log ended at `offset`.

@@ -2,6 +2,7 @@
 //!
 //! A replica cannot refuse single writes. So the roomiest one bounds the primary's keys, and one
 //! that is smaller leaves the in-sync copies, drops its own, and reports a fault until the keys fit.
+//! It drops that copy only after the set has removed it, which the primary never does to a needed one.
 
 use std::sync::Arc;
 
@@ -16,6 +17,11 @@ use crate::shard::CacheHandle;
 
 /// The problem that a replica reports after it has dropped its copy.
 pub const LACKS_MEMORY: &str = "it has too little memory for a copy of the keys";
+/// The problem that a replica reports while it keeps its copy, but cannot go on.
+pub const AWAITS_MEMORY: &str = "it keeps its copy, but has no memory for the next write; free memory \
+    on it, or delete half of the keys";
+/// The memory of keys up to which a primary counts as empty.
+const EMPTY_BYTES: u64 = 1 << 20;
 /// Time before another resync of as many keys as did not fit, although the estimate says they do.
 const RETRY_DELAY: Nanos = Nanos(60 * Nanos::SECOND.0);
 /// How long a replica that is catching up waits for its queues and its heap to return memory, before
@@ -31,6 +37,8 @@ pub(super) struct MemoryGuard {
     dropped: Option<DroppedCopy>,
     /// Whether this replica waits until the set has removed it from the in-sync copies.
     is_leaving: bool,
+    /// Whether the keys have grown into this replica's last unit, and it has not returned yet.
+    is_overrun: bool,
     previous_keys: u64,
     /// Since when this replica has stopped catching up, because its room is used up.
     exhausted_since: Option<Nanos>,
@@ -51,6 +59,46 @@ impl DroppedCopy {
     }
 }
 
+/// What keeps a replica from applying the primary's writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Obstacle {
+    OwnMemory,
+    OtherProcesses,
+}
+
+/// What a replica that cannot go on does with its copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Remedy {
+    /// Keep it until memory returns.
+    Wait,
+    /// Replace it by a full resync. That is the only way for deletions to pass the write that is stuck.
+    Replace,
+    /// Drop it until the primary's keys fit.
+    Drop,
+}
+
+/// The copy of a replica that cannot go on.
+#[derive(Clone, Copy, Debug)]
+struct BlockedCopy {
+    obstacle: Obstacle,
+    /// Whether the set still counts on it.
+    is_listed: bool,
+    bytes: u64,
+    primary_bytes: u64,
+}
+
+impl BlockedCopy {
+    fn remedy(self) -> Remedy {
+        if !self.is_listed && self.obstacle == Obstacle::OwnMemory {
+            Remedy::Drop
+        } else if self.primary_bytes <= EMPTY_BYTES.max(self.bytes / 2) {
+            Remedy::Replace
+        } else {
+            Remedy::Wait
+        }
+    }
+}
+
 /// The state of a replica whose node is short of room.
 #[derive(Clone, Copy, Debug)]
 struct Shortage {
@@ -59,7 +107,8 @@ struct Shortage {
     keys: u64,
     are_keys_growing: bool,
     ceiling: u64,
-    is_in_sync: bool,
+    /// Whether the set counts on this copy.
+    is_listed: bool,
     /// The ceiling of the roomiest other replica.
     other_ceiling: Option<u64>,
 }
@@ -70,17 +119,17 @@ impl Shortage {
         let Self { room, keys, ceiling, .. } = self;
         let is_spare = self.other_ceiling.is_some_and(|other| other > ceiling + room.unit);
 
-        self.is_in_sync && is_spare && keys > ceiling + room.unit / 2
+        self.is_listed && is_spare && keys > ceiling + room.unit / 2
     }
 
-    /// The primary refuses the growth of a needed copy, unless it is of an older release.
-    fn must_drop_copy(self) -> bool {
-        self.are_keys_growing && self.room.free < self.room.unit
+    /// Whether the keys have taken the last unit. Only a primary of an older release lets them.
+    fn is_overrun(self, was_overrun: bool) -> bool {
+        (was_overrun || self.are_keys_growing) && self.room.free < self.room.unit
     }
 
     /// Whether a replica that is catching up has reached the reserve, which is for needed copies.
     fn is_exhausted(self) -> bool {
-        !self.is_in_sync && self.room.above(Need::Work) < 0
+        !self.is_listed && self.room.above(Need::Work) < 0
     }
 }
 
@@ -105,7 +154,7 @@ pub(super) fn own_room(node: &[Arc<CacheHandle>]) -> Option<NodeRoom> {
 impl MemoryGuard {
     /// Whether this replica must confirm no further writes, so that the primary sends no more.
     pub(super) fn holds_primary_back(&self) -> bool {
-        self.is_leaving || self.exhausted_since.is_some()
+        self.is_leaving || self.is_overrun || self.exhausted_since.is_some()
     }
 
     pub(super) fn check(
@@ -119,16 +168,17 @@ impl MemoryGuard {
         let replicator = &mut session.replicator;
         let is_primary = replicator.role() == Role::Primary;
 
-        let bound = is_primary.then(|| replicator.roomiest_replica()).flatten();
+        let bound = is_primary.then(|| replicator.limiting_room()).flatten();
         let ceiling = bound.and_then(|room| room.key_ceiling.checked_add(startup_bytes(node)));
         pressure.set_replica_ceiling(ceiling);
         resources.stores.shared.confirmed_by_replicas.room.set(bound.map(|room| room.free));
 
         let links = &mut resources.links;
-        let is_stuck = self.long_messages.check(replicator, links, pressure.foreign_bytes(), now);
+        let blocked_by = self.long_messages.check(replicator, links, pressure.foreign_bytes(), now);
 
         let exhausted_since = self.exhausted_since.take();
-        let has_left = std::mem::take(&mut self.is_leaving) && !replicator.is_in_sync();
+        let has_left = std::mem::take(&mut self.is_leaving) && !replicator.is_listed();
+        let was_overrun = std::mem::take(&mut self.is_overrun);
         let primary_bytes = replicator.primary_bytes();
         if let Some(dropped) = self.dropped {
             let capacity = pressure.key_capacity().unwrap_or(u64::MAX);
@@ -139,6 +189,7 @@ impl MemoryGuard {
         } else if let Some(primary_bytes) = primary_bytes {
             let shortage = self.shortage(session, node);
             self.is_leaving = shortage.is_some_and(Shortage::must_leave);
+            self.is_overrun = shortage.is_some_and(|it| it.is_overrun(was_overrun));
 
             if let Some(shortage) = shortage.filter(|shortage| shortage.is_exhausted()) {
                 self.exhausted_since = exhausted_since.or(shortage.are_keys_growing.then_some(now));
@@ -147,18 +198,42 @@ impl MemoryGuard {
                 session.replicator.drop_backlog();
             }
 
-            let must_drop = has_left
-                || is_stuck
-                || shortage.is_some_and(Shortage::must_drop_copy)
+            let is_full = has_left
+                || self.is_overrun
                 || self.exhausted_since.is_some_and(|since| now.since(since) >= DRAIN_TIMEOUT);
-            if must_drop && session.replicator.drop_copy() {
-                tracing::warn!("this replica's memory is used up; it drops its copy of the keys");
-                self.dropped = Some(DroppedCopy { at: now, primary_bytes });
+            if let Some(obstacle) = is_full.then_some(Obstacle::OwnMemory).or(blocked_by) {
+                let is_listed = session.replicator.is_listed();
+                let bytes = resources.stores.capacity(0).used;
+
+                self.resolve(
+                    session,
+                    BlockedCopy { obstacle, is_listed, bytes, primary_bytes },
+                    now,
+                );
             }
         }
 
         if (self.is_leaving || self.dropped.is_some()) && primary_bytes.is_some() {
             session.report_fault(LACKS_MEMORY.into(), now);
+        }
+    }
+
+    fn resolve(&mut self, session: &mut Session, copy: BlockedCopy, now: Nanos) {
+        match copy.remedy() {
+            // The fault makes the primary remove this replica, if the set can spare it.
+            Remedy::Wait => session.report_fault(AWAITS_MEMORY.into(), now),
+            Remedy::Replace if session.replicator.drop_copy() => {
+                tracing::warn!(
+                    "most keys were deleted while this replica lacked memory; it resyncs"
+                );
+                session.fault.take_if(|fault| fault.reason == AWAITS_MEMORY);
+                self.is_overrun = false;
+            }
+            Remedy::Drop if session.replicator.drop_copy() => {
+                tracing::warn!("this replica's memory is used up; it drops its copy of the keys");
+                self.dropped = Some(DroppedCopy { at: now, primary_bytes: copy.primary_bytes });
+            }
+            Remedy::Replace | Remedy::Drop => {}
         }
     }
 
@@ -182,7 +257,7 @@ impl MemoryGuard {
             keys,
             are_keys_growing: keys > previous_keys,
             ceiling,
-            is_in_sync: session.replicator.is_in_sync(),
+            is_listed: session.replicator.is_listed(),
             other_ceiling: session.replicator.roomiest_replica().map(|room| room.key_ceiling),
         })
     }
@@ -199,14 +274,31 @@ mod tests {
             keys: 920,
             are_keys_growing: true,
             ceiling: 900,
-            is_in_sync: true,
+            is_listed: true,
             other_ceiling,
         };
         let replicas = [None, Some(905), Some(2_000)].map(|other| full(15, other));
 
         assert_eq!(replicas.map(Shortage::must_leave), [false, false, true]);
-        assert_eq!(replicas.map(Shortage::must_drop_copy), [false; 3]);
-        assert!(full(5, None).must_drop_copy(), "the last resort");
+        assert_eq!(replicas.map(|it| it.is_overrun(true)), [false; 3]);
+
+        let stopped = Shortage { are_keys_growing: false, ..full(5, None) };
+        assert!(full(5, None).is_overrun(false));
+        assert!(stopped.is_overrun(true) && !stopped.is_overrun(false));
+    }
+
+    #[test]
+    fn a_copy_is_dropped_only_after_its_removal_and_never_for_other_processes() {
+        let remedies = |primary_bytes| {
+            [Obstacle::OwnMemory, Obstacle::OtherProcesses].map(|obstacle| {
+                [true, false].map(|is_listed| {
+                    BlockedCopy { obstacle, is_listed, bytes: 100 << 20, primary_bytes }.remedy()
+                })
+            })
+        };
+
+        assert_eq!(remedies(60 << 20), [[Remedy::Wait, Remedy::Drop], [Remedy::Wait; 2]]);
+        assert_eq!(remedies(50 << 20), [[Remedy::Replace, Remedy::Drop], [Remedy::Replace; 2]]);
     }
 
     #[test]

@@ -39,7 +39,7 @@ pub(crate) use batch_index::BatchIndex;
 pub use disk::{CHECKPOINT_FILE, read_checkpoint, write_checkpoint};
 pub use handle::{ClusterUpdate, Replication, ReplicationSetup, ReplicationStatus, ShareStatus};
 pub use inline::{InlinePrimary, InlineReplica};
-pub use memory_guard::LACKS_MEMORY;
+pub use memory_guard::{AWAITS_MEMORY, LACKS_MEMORY};
 pub use port::{ReplicationPort, ThreadPorts};
 pub use replica_set::{ReplicaSetNode, ReplicaSetView};
 pub use standby::{Completion, SourceDialer, StandbyLink};

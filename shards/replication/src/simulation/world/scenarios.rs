@@ -339,12 +339,7 @@ fn trusting_a_restored_node_is_noticed() {
 fn the_roomiest_replica_that_is_in_sync_bounds_the_keys() {
     let mut world = World::formed(2, Acknowledge::Replicas, 3);
     let bound = |world: &World| {
-        world.machines[0]
-            .process
-            .as_ref()?
-            .replicator
-            .roomiest_replica()
-            .map(|room| room.key_ceiling)
+        world.machines[0].process.as_ref()?.replicator.limiting_room().map(|room| room.key_ceiling)
     };
 
     for (node, key_ceiling) in [(0, 9_000), (1, 1_000), (2, 2_000)] {
@@ -355,4 +350,12 @@ fn the_roomiest_replica_that_is_in_sync_bounds_the_keys() {
 
     world.crash_for_good(2);
     world.run_until(false, |world| bound(world) == Some(1_000));
+
+    // The set needs the last replica, even if that reports a lack of memory.
+    world.machines[1].unhealthy_until = usize::MAX;
+    world.machines[1].process.as_mut().unwrap().health = Health::Faulted;
+
+    world.run_for(false, 3_000);
+    assert_eq!(bound(&world), Some(1_000));
+    assert!(world.machines[1].process.as_ref().unwrap().replicator.is_listed());
 }
