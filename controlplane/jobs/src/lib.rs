@@ -83,10 +83,10 @@ pub use results::JobHealth;
 pub use run_result::RunResult;
 pub use schedule_history::ScheduleHistory;
 pub use scheduler::{
-    BackfillPlan, BackfillRange, Counts, DamagedRuns, Effect, EndedRun, ExportedRuns, JobCursor,
-    JobSearch, JobStatus, Lateness, Launch, MAX_RELEASED, Offer, ParameterError, PipelineStatus,
-    PoolStatus, QueueMetrics, ReleaseRequest, Released, ReleasedSchedule, RequestError, Rerun,
-    RestoredRuns, RestoredTasks, RunFilter, RunRestoreStep, RunStatus, Scheduler, SkippedRuns,
+    BackfillPlan, BackfillRange, Counts, Effect, EndedRun, ExportedRuns, JobCursor, JobSearch,
+    JobStatus, Lateness, Launch, MAX_RELEASED, Offer, ParameterError, PipelineStatus, PoolStatus,
+    QueueMetrics, ReleaseRequest, Released, ReleasedSchedule, RequestError, Rerun, RestoredRuns,
+    RestoredTasks, RunFilter, RunRestoreError, RunRestoreStep, RunStatus, Scheduler, SkippedRuns,
     StepContext, TaskCounts, TaskMetrics, TaskRestoreError, TaskRestoreStep, UnknownJob,
     UnknownWorker, WorkerHello, WorkerStatus, WorkspaceUse, assumed_runs,
 };
@@ -98,7 +98,7 @@ pub use state::{
 };
 pub use submissions::Submission;
 pub use tasks::backup::{Collisions, DamagedTasks, ExportedTasks, RestoreProgress, TaskCursor};
-pub use tasks::memory::{TASK_MEMORY, TaskMemory};
+pub use tasks::memory::{NoRoomToRestore, TASK_MEMORY, TaskMemory};
 pub use tasks::{
     InvalidTask, MAX_ID_BYTES, MAX_TASK_REQUEST_BYTES, MAX_TASKS_PER_REQUEST, NewTask, Rows,
     TaskChange, TaskError, TaskInput, Tasks, check_tasks,

@@ -8,9 +8,10 @@ use axum::extract::{DefaultBodyLimit, Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use axum::routing::get;
-use documents::resources::{MAX_FILE, find_kind, unknown_kind};
+use documents::resources::{find_kind, unknown_kind};
 
 use super::job_warnings;
+use super::request_body::MAX_CONTROL_BYTES;
 use super::routes::{QueryPairs, Refused, Routes, json_text, rejection, response};
 use crate::admin::Role;
 use crate::api::{
@@ -41,8 +42,7 @@ pub(crate) fn router(control: Arc<ControlPlane>) -> Router {
     let routes = routes.finish("/api/v1/openapi.json").route(CHANGES, get(changes));
     let routes = routes.route(super::purge::PURGE, axum::routing::post(super::purge::purge));
     let routes = routes.merge(super::inspect::router());
-    // JSON escaping inflates files, and a request may carry several.
-    routes.layer(DefaultBodyLimit::max(2 * MAX_FILE as usize)).with_state(control)
+    routes.layer(DefaultBodyLimit::max(MAX_CONTROL_BYTES)).with_state(control)
 }
 
 /// Adds the routes that show the node's status, and that read and change the configuration.

@@ -20,8 +20,8 @@ use jobs::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::request_body::ask_for_room;
 use super::routes::{Parameter, Routes};
-use super::task_body::ask_for_room;
 use super::{Role, Visitor};
 use crate::api::AdminToken;
 use crate::service::ControlPlane;

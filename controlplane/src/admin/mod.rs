@@ -24,10 +24,10 @@ pub mod purge;
 pub mod quotas;
 mod readiness;
 mod rejection_log;
+mod request_body;
 mod routes;
 mod secure;
 pub mod task_backup;
-mod task_body;
 mod tasks;
 
 use std::io;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use axum::body::Bytes;
 use axum::extract::{Query, State};
 use axum::http::{StatusCode, header};
+use axum::middleware::from_fn;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Router};
@@ -18,6 +19,7 @@ use serde::de::DeserializeOwned;
 
 pub(crate) use super::openapi::Parameter;
 use super::openapi::{OpenApi, Operation};
+use super::request_body::ask_for_control_room;
 use crate::admin::{Role, Visitor};
 use crate::api::Rejection;
 use crate::service::{ControlPlane, WriteError};
@@ -141,7 +143,8 @@ impl Routes {
                     Ok(json_text(&written))
                 })
             };
-        self.router = self.router.route(path, post(handler));
+        self.router =
+            self.router.route(path, post(handler).route_layer(from_fn(ask_for_control_room)));
         self
     }
 
@@ -177,6 +180,10 @@ pub(crate) async fn response(
             rejection(StatusCode::INTERNAL_SERVER_ERROR, text.into())
         }
     };
+    error_response(&refused)
+}
+
+pub(super) fn error_response(refused: &Refused) -> Response {
     (refused.0, json_response(json_text(&refused.1))).into_response()
 }
 

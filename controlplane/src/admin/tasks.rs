@@ -23,8 +23,8 @@ use super::jobs::{
     IDEMPOTENCY_HEADER, JOBS, answered, bad_request, idempotency_key, page_size, read_body,
     require_level,
 };
+use super::request_body::ask_for_room;
 use super::routes::Routes;
-use super::task_body::ask_for_room;
 use super::{Role, Visitor};
 use crate::service::ControlPlane;
 

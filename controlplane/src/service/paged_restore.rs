@@ -6,6 +6,7 @@
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
+use base::room::{self, Need};
 use documents::configuration::plan::{MAX_BACKUP_BYTES, PlanError};
 use documents::configuration::{RestorePages, Writer};
 use schemars::JsonSchema;
@@ -111,6 +112,10 @@ impl Content {
     fn backup(&mut self) -> Result<&Backup, WriteError> {
         match self {
             Self::Parsed(backup) => Ok(backup),
+            Self::Text(text) if !room::has(Need::Write, text.len()) => Err(WriteError::Refused(
+                "the node has no memory left to read this backup; see `corelane status --budgets`"
+                    .into(),
+            )),
             Self::Text(text) => {
                 let parsed = serde_json::from_str(text);
                 let invalid = |error| WriteError::Refused(format!("the uploaded backup: {error}"));

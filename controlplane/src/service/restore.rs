@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use documents::configuration::plan::{PlanError, plan_documents};
+use documents::configuration::plan::{PlanError, plan_documents, require_room};
 use documents::configuration::{AuditEntry, ConfigState, Writer};
 use documents::resources::Key;
 use jobs::JobError;
@@ -90,7 +90,7 @@ impl ControlPlane {
         }
 
         // A backup that this cluster refuses must leave no pauses.
-        self.fit(backup)?;
+        self.require_room(&self.fit(backup)?.state)?;
 
         match self.notify_scheduler(backup, false) {
             Err(JobError { status: 501, .. }) => {
@@ -231,11 +231,16 @@ impl ControlPlane {
         })
     }
 
+    fn require_room(&self, wanted: &ConfigState) -> Result<(), WriteError> {
+        require_room(self.known().documents(), wanted.documents()).map_err(WriteError::Plan)
+    }
+
     fn adopt_history(
         &self,
         writer: &Writer,
         mut state: ConfigState,
     ) -> Result<Written, WriteError> {
+        self.require_room(&state)?;
         self.compiler
             .load_state(&state, 0)
             .map_err(|errors| WriteError::Plan(PlanError::Wrong(errors)))?;

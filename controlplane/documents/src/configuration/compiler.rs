@@ -24,8 +24,8 @@ pub struct Compiler(Mutex<Kept>);
 #[derive(Debug, Default)]
 struct Kept {
     files: FileParts,
-    /// The hashes of the documents in the last valid files. `None` before the first load, which is
-    /// never refused for lack of memory.
+    /// The hashes of the documents in the last valid files, each with its file's name. `None` before
+    /// the first load, which is never refused for lack of memory.
     loaded_hashes: Option<HashSet<u64>>,
     hasher: RandomState,
     /// Parsed documents of the stored configuration.
@@ -67,7 +67,7 @@ impl Compiler {
         let mut refusal = None;
         let read = |name: &str, text: &str, to: &mut Documents| {
             for document in document_texts(text) {
-                let hash = kept.hasher.hash_one(document);
+                let hash = kept.hasher.hash_one((name, document));
                 hashes.insert(hash);
 
                 if kept.loaded_hashes.as_ref().is_some_and(|loaded| !loaded.contains(&hash)) {
@@ -75,14 +75,23 @@ impl Compiler {
                 }
             }
 
-            if refusal.is_none() {
-                let error = memory::require(needed_bytes).err();
-                refusal =
-                    error.map(|it| Diagnostic::new(&SourceLocation::file(name), it.to_string()));
+            if refusal.is_some() {
+                return;
             }
-            if refusal.is_none() {
-                kept.files.read(name, text, to);
-            }
+
+            let is_first = kept.loaded_hashes.is_none();
+            let whole_bytes = if is_first { 0 } else { needed_bytes + memory::estimate(text) };
+            let result = match memory::require(whole_bytes) {
+                Ok(()) => {
+                    kept.files.read(name, text, to);
+                    Ok(())
+                }
+                Err(whole) => memory::require(needed_bytes)
+                    .and_then(|()| kept.files.read_changes(name, text, to).ok_or(whole)),
+            };
+
+            let location = SourceLocation::file(name);
+            refusal = result.err().map(|error| Diagnostic::new(&location, error.to_string()));
         };
 
         let mut documents = Documents::default();
@@ -92,7 +101,12 @@ impl Compiler {
             return Err(Rejected { errors: vec![error], warnings: Vec::new() });
         }
 
-        kept.files.end_round();
+        // The files may return to their last valid state, when there is no room to parse it again.
+        if documents.errors.is_empty() && documents.count > 0 {
+            kept.files.end_round();
+        } else {
+            kept.files.abort_round();
+        }
         let loaded = finish(&mut documents, files, generation, Some(&mut kept.routes))?;
 
         // A running node keeps its documents while its files are empty.

@@ -1,8 +1,8 @@
 //! Refuses new documents for which the node has no memory, before they are parsed.
 
-use base::room::{self, Need};
+use base::room::{self, Need, STEP_BYTES};
 
-use crate::resources::JOB;
+use crate::resources::{DocumentSet, JOB};
 
 // The factors cover the measured peak of reading, compiling and serving documents. The number of
 // shards hardly matters.
@@ -10,6 +10,10 @@ const BYTES_PER_TEXT_BYTE: usize = 10;
 const BYTES_PER_FIELD: usize = 1_280;
 /// Jobs are only validated, and then stored compressed.
 const BYTES_PER_JOB_FIELD: usize = 384;
+/// A stored job is parsed alone, unless it has dependencies. It then takes only the copies of its text
+/// in the change, the log and the response, and their keys.
+const COPIES_OF_STORED_JOB: usize = 6;
+const BYTES_PER_STORED_JOB: usize = 768;
 
 /// Error for new documents that do not fit into the node's memory.
 #[derive(Debug, thiserror::Error)]
@@ -30,6 +34,29 @@ pub(super) fn estimate(text: &str) -> usize {
     text.len() * BYTES_PER_TEXT_BYTE + text.split("\n---").map(of_document).sum::<usize>()
 }
 
+/// Estimates the memory that replacing the `current` documents by the `wanted` ones needs.
+pub(super) fn estimate_change(current: &DocumentSet, wanted: &DocumentSet) -> usize {
+    let others = wanted.changed_others(current).into_iter().filter_map(|key| wanted.get(key));
+    let mut bytes = others.map(|document| estimate(&document.text)).sum();
+
+    let jobs = wanted.jobs();
+    jobs.compare(current.jobs(), |name, _| {
+        if jobs.dependent().contains(name) {
+            bytes += estimate(&jobs.text(name).unwrap_or_default());
+        } else if jobs.contains(name) {
+            bytes += BYTES_PER_STORED_JOB + COPIES_OF_STORED_JOB * jobs.text_bytes(name);
+        }
+    });
+    bytes
+}
+
+/// Whether there is room to parse `text`, if the result is dropped at once.
+pub(super) fn may_inspect(text: &str) -> bool {
+    let bytes = estimate(text);
+
+    bytes < STEP_BYTES || room::has(Need::Work, bytes)
+}
+
 /// Checks that there is room for an [`estimate`]. A change that adds nothing always has room.
 pub(super) fn require(bytes: usize) -> Result<(), NoRoom> {
     if bytes == 0 || room::has(Need::Write, bytes) { Ok(()) } else { Err(NoRoom(bytes)) }
@@ -40,7 +67,9 @@ mod tests {
     use base::room::Room;
 
     use super::*;
-    use crate::configuration::plan::{Plan, PlanError, plan_apply, plan_delete, plan_rollback};
+    use crate::configuration::plan::{
+        Plan, PlanError, plan_apply, plan_delete, plan_documents, plan_rollback,
+    };
     use crate::configuration::{Change, ConfigState};
     use crate::resources::SourceText;
     use crate::{Compiler, Sources};
@@ -114,5 +143,75 @@ mod tests {
 
         assert_eq!(load(&["b"]).unwrap().summary.documents, 1);
         std::fs::remove_file(file).unwrap();
+    }
+
+    fn apply(state: &ConfigState, text: String) -> Result<Plan, PlanError> {
+        plan_apply(&Compiler::default(), state, &[SourceText { name: "a.yaml".into(), text }])
+    }
+
+    fn state_with(text: String) -> ConfigState {
+        let mut state = ConfigState::default();
+        let plan = apply(&state, text).unwrap();
+
+        commit(&mut state, plan);
+        state
+    }
+
+    #[test]
+    fn an_apply_needs_room_only_for_the_documents_that_it_changes() {
+        /// Room for one Service, but not for two.
+        fn nearly_full() -> Option<Room> {
+            Some(Room { free: 12_000, unit: 1, has_mostly_keys: true, kept_for_copies: 0 })
+        }
+        let state = state_with(services(&["a", "b"]));
+        let nearly_full = |text| room::with_source(nearly_full, || apply(&state, text));
+
+        let repeated = on_full_node(|| apply(&state, services(&["a", "b"]))).unwrap();
+        assert_eq!((repeated.changes.len(), repeated.unchanged.len()), (0, 2));
+
+        let extended = nearly_full(services(&["a", "c", "b"])).unwrap();
+        assert_eq!((extended.changes.len(), extended.unchanged.len()), (1, 2));
+        assert!(nearly_full(services(&["a", "c", "d"])).is_err());
+
+        let Err(PlanError::Wrong(errors)) = nearly_full(services(&["a", "b", "C!"])) else {
+            panic!("the name is invalid");
+        };
+        assert_eq!(errors[0].location.line, 14);
+
+        let twice = nearly_full(services(&["a", "b", "a"])).unwrap_err();
+        assert!(matches!(twice, PlanError::Conflict(reason) if reason.contains("exists twice")));
+    }
+
+    #[test]
+    fn a_full_node_removes_jobs_but_neither_restores_nor_rolls_back_any() {
+        let job = "apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {name: a}\n\
+                   spec: {command: {argv: [a]}}\n";
+        let compiler = Compiler::default();
+        let backup = state_with(job.into());
+        let restore = |state| plan_documents(&compiler, state, backup.documents());
+
+        let mut emptied = backup.clone();
+        commit(&mut emptied, on_full_node(|| plan_rollback(&compiler, &backup, 0)).unwrap());
+
+        assert!(on_full_node(|| plan_rollback(&compiler, &emptied, 1)).is_err());
+        assert!(on_full_node(|| restore(&emptied)).is_err());
+        assert!(on_full_node(|| restore(&backup)).unwrap().changes.is_empty());
+        assert_eq!(restore(&emptied).unwrap().changes.len(), 1);
+    }
+
+    #[test]
+    fn documents_that_have_moved_in_their_file_are_parsed_again_only_with_room() {
+        let file = std::env::temp_dir().join(format!("corelane-moved-{}.yaml", std::process::id()));
+        let sources = Sources { paths: vec![file.clone()], proxy: Vec::new() };
+        let compiler = Compiler::default();
+        let last_line = |names: &[&str]| {
+            std::fs::write(&file, services(names)).unwrap();
+            compiler.load(&sources, 1).unwrap().listed.last().unwrap().source.line
+        };
+
+        assert_eq!(last_line(&["a", "b", "c"]), 12);
+        assert_eq!(on_full_node(|| last_line(&["b", "c"])), 12);
+        assert_eq!(last_line(&["b", "c"]), 7);
+        std::fs::remove_file(&file).unwrap();
     }
 }

@@ -19,6 +19,7 @@ pub(crate) mod proxy_flag;
 mod recorded;
 mod restore_pages;
 mod state;
+mod unchanged;
 
 pub use audit::{AuditEntry, Writer};
 pub use loaded_configuration::LoadedConfiguration;

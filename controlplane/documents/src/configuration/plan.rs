@@ -8,6 +8,7 @@ use std::collections::{BTreeSet, HashMap};
 use crate::compile::Conflict;
 use crate::configuration::compiler::Compiler;
 use crate::configuration::load::{Rejected, finish};
+use crate::configuration::unchanged::Submitted;
 use crate::configuration::{ConfigState, DocumentChange, memory};
 use crate::resources::listed::{MASK, has_mask};
 use crate::resources::{
@@ -46,8 +47,33 @@ pub fn plan_apply(
     state: &ConfigState,
     sources: &[SourceText],
 ) -> Result<Plan, PlanError> {
-    require_memory(sources.iter().map(|source| memory::estimate(&source.text)).sum())?;
+    if require_memory_to_parse(sources).is_ok() {
+        return plan_sources(compiler, state, sources);
+    }
 
+    let Submitted { sources, unchanged } = Submitted::divide(state.documents(), sources);
+    if sources.is_empty() {
+        let unchanged = unchanged.into_iter().collect();
+        return Ok(Plan { changes: Vec::new(), unchanged, warnings: Vec::new() });
+    }
+
+    require_memory_to_parse(&sources)?;
+    let mut plan = plan_sources(compiler, state, &sources)?;
+
+    let mut given = plan.changes.iter().map(|change| &change.key).chain(&plan.unchanged);
+    if let Some(key) = given.find(|key| unchanged.contains(key)) {
+        return Err(PlanError::Conflict(format!("{key} exists twice")));
+    }
+
+    plan.unchanged.extend(unchanged);
+    Ok(plan)
+}
+
+fn plan_sources(
+    compiler: &Compiler,
+    state: &ConfigState,
+    sources: &[SourceText],
+) -> Result<Plan, PlanError> {
     let mut read = Documents::default();
     let mut given: Vec<Document> = Vec::new();
     for source in sources {
@@ -127,23 +153,21 @@ pub fn plan_rollback(
         )));
     };
 
-    let changed = then.changed_others(state.documents());
-    let returning = changed.into_iter().filter_map(|key| then.get(key));
-    require_memory(returning.map(|document| memory::estimate(&document.text)).sum())?;
-
     plan_documents(compiler, state, &then)
 }
 
 /// Plans replacing all documents with `wanted`.
 ///
 /// # Errors
-/// The documents are invalid.
+/// The documents are invalid, or do not fit into the node's memory.
 pub fn plan_documents(
     compiler: &Compiler,
     state: &ConfigState,
     wanted: &DocumentSet,
 ) -> Result<Plan, PlanError> {
     let current = state.documents();
+    require_room(current, wanted)?;
+
     let mut keys = Vec::from_iter(wanted.changed_others(current).into_iter().cloned());
     wanted.jobs().compare(current.jobs(), |name, _| keys.push(job_key(name)));
 
@@ -157,6 +181,18 @@ pub fn plan_documents(
 
     check_result(compiler, state, &changes)?;
     Ok(Plan { changes, unchanged: Vec::new(), warnings: Vec::new() })
+}
+
+/// Checks that the node has the memory to replace the `current` documents by the `wanted` ones.
+///
+/// # Errors
+/// The documents that are new or different do not fit.
+pub fn require_room(current: &DocumentSet, wanted: &DocumentSet) -> Result<(), PlanError> {
+    require_memory(memory::estimate_change(current, wanted))
+}
+
+fn require_memory_to_parse(sources: &[SourceText]) -> Result<(), PlanError> {
+    require_memory(sources.iter().map(|source| memory::estimate(&source.text)).sum())
 }
 
 fn require_memory(bytes: usize) -> Result<(), PlanError> {

@@ -151,6 +151,8 @@ pub(super) fn node(json: Json) -> Node {
 #[derive(Debug)]
 struct FilePart {
     text: Box<str>,
+    /// The first line of the text when it was parsed.
+    line: u32,
     part: Part,
 }
 
@@ -163,6 +165,13 @@ pub(crate) struct FileParts {
     now: HashMap<(Arc<str>, u32), FilePart>,
 }
 
+/// What becomes of the parse result of a document that now begins at another line.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Moved {
+    ParseAgain,
+    Reuse,
+}
+
 /// Splits a file into its documents. A file with ambiguous boundaries stays whole.
 pub(crate) fn document_texts(text: &str) -> impl Iterator<Item = &str> {
     parts(text).unwrap_or_else(|| vec![(1, text)]).into_iter().map(|(_, text)| text)
@@ -172,9 +181,43 @@ impl FileParts {
     /// Reads a file into `documents`, reusing the cached parse results of unchanged documents.
     pub(crate) fn read(&mut self, file: &str, text: &str, documents: &mut Documents) {
         let name: Arc<str> = file.into();
-        let Some(lines) = self.read_parts(&name, text, documents) else {
-            return documents.read(file, text);
+
+        match self.read_parts(&name, text, documents, Moved::ParseAgain) {
+            Some(lines) => self.add_parts(&name, lines, documents),
+            None => documents.read(file, text),
+        }
+    }
+
+    /// Like [`Self::read`], but parses only new texts. A document that has moved keeps its old line
+    /// numbers until the next `read`. `None` if the file would have to be parsed as a whole.
+    pub(crate) fn read_changes(
+        &mut self,
+        file: &str,
+        text: &str,
+        documents: &mut Documents,
+    ) -> Option<()> {
+        let name: Arc<str> = file.into();
+        self.follow_moves(&name, &parts(text)?);
+
+        let lines = self.read_parts(&name, text, documents, Moved::Reuse)?;
+        self.add_parts(&name, lines, documents);
+        Some(())
+    }
+
+    /// Files the cached documents of `file` under the lines at which their texts begin now.
+    fn follow_moves(&mut self, file: &Arc<str>, parts: &[(u32, &str)]) {
+        let lines: HashMap<&str, u32> = parts.iter().map(|(line, text)| (*text, *line)).collect();
+        let has_moved = |(name, line): &(Arc<str>, u32), part: &mut FilePart| {
+            name == file && lines.get(&*part.text).is_some_and(|now| now != line)
         };
+
+        let moved: Vec<_> = self.last.extract_if(has_moved).collect();
+        for ((name, _), part) in moved {
+            self.last.insert((name, lines[&*part.text]), part);
+        }
+    }
+
+    fn add_parts(&mut self, name: &Arc<str>, lines: Vec<u32>, documents: &mut Documents) {
         let count = documents.count;
         documents.files.push(name.clone());
         for line in lines {
@@ -183,11 +226,11 @@ impl FileParts {
             }
         }
         if documents.count == count {
-            documents.warn_of_empty(&name);
+            documents.warn_of_empty(name);
         }
     }
 
-    /// Ends a load that has not read all files, and keeps the documents of the others.
+    /// Ends a load that has failed, and keeps the documents that it has not used.
     pub(crate) fn abort_round(&mut self) {
         self.last.extend(std::mem::take(&mut self.now));
     }
@@ -199,11 +242,20 @@ impl FileParts {
 
     /// Parses each document of a file separately, and returns their first line numbers. `None` if
     /// the file cannot be split or any document has an error.
-    fn read_parts(&mut self, file: &Arc<str>, text: &str, others: &Documents) -> Option<Vec<u32>> {
+    fn read_parts(
+        &mut self,
+        file: &Arc<str>,
+        text: &str,
+        others: &Documents,
+        moved: Moved,
+    ) -> Option<Vec<u32>> {
         let (mut lines, mut values) = (Vec::new(), 0);
         for (line, text) in parts(text)? {
             let key = (file.clone(), line);
-            let last = self.last.remove(&key).filter(|last| *last.text == *text);
+            let is_usable = |last: &FilePart| {
+                *last.text == *text && (last.line == line || moved == Moved::Reuse)
+            };
+            let last = self.last.remove(&key).filter(is_usable);
             let part = match last {
                 Some(last) => last,
                 None => {
@@ -211,7 +263,7 @@ impl FileParts {
                     let yaml = yaml::documents_at(text, Mark { line, column: 1 });
                     let values = yaml.values;
                     alone.read_yaml(file, yaml, &mut |_| {});
-                    FilePart { text: text.into(), part: Part::of(alone, values)? }
+                    FilePart { text: text.into(), line, part: Part::of(alone, values)? }
                 }
             };
             values += part.part.values;

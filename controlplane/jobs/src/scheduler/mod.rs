@@ -102,7 +102,7 @@ pub(super) use self::restore::{Restore, token_floor};
 use self::retention::Expiries;
 use self::returning::GivenUp;
 pub use self::run_backup::{
-    DamagedRuns, ExportedRuns, RestoredRuns, RunRestoreStep, SkippedRuns, assumed_runs,
+    ExportedRuns, RestoredRuns, RunRestoreError, RunRestoreStep, SkippedRuns, assumed_runs,
 };
 use self::run_index::Entry;
 pub(super) use self::run_pages::MAX_LISTED_TASKS;

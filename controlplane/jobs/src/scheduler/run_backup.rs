@@ -23,6 +23,7 @@ use crate::calls::JobError;
 use crate::finished_spans::Span;
 use crate::schedule_history::{parse_source, source_of};
 use crate::state::{Cause, Change, DroppedRun, Ending, JobRecord, State, instant};
+use crate::tasks::memory::NoRoomToRestore;
 
 /// Number of jobs that one page examines. The scheduler does nothing else meanwhile.
 const PAGE_JOBS: usize = 2_000;
@@ -30,6 +31,8 @@ const PAGE_JOBS: usize = 2_000;
 const PAGE_RUN_BYTES: usize = 2 << 20;
 /// The size of an unfinished run without its parameters.
 const RUN_BYTES: usize = 128;
+/// The memory that restored records and runs take for each byte of their page.
+const BYTES_PER_PAGE_BYTE: usize = 2;
 
 /// The status message of a run that was unfinished.
 const INTERRUPTED: &str = "it was unfinished during the backup";
@@ -124,13 +127,19 @@ pub struct SkippedRuns {
     pub requested: usize,
 }
 
-/// A page is not what an export writes.
+/// Why a [`RunRestoreStep`] has failed.
 #[derive(Debug, thiserror::Error)]
-#[error("the runs of the backup are damaged, or from a later release: {0}")]
-pub struct DamagedRuns(#[from] serde_json::Error);
+pub enum RunRestoreError {
+    /// The page is not what an export writes.
+    #[error("the runs of the backup are damaged, or from a later release: {0}")]
+    Damaged(#[from] serde_json::Error),
+    /// The page does not fit. It can be sent again later.
+    #[error(transparent)]
+    NoRoom(#[from] NoRoomToRestore),
+}
 
-impl From<DamagedRuns> for JobError {
-    fn from(error: DamagedRuns) -> Self {
+impl From<RunRestoreError> for JobError {
+    fn from(error: RunRestoreError) -> Self {
         Self { status: 409, message: error.to_string() }
     }
 }
@@ -324,15 +333,17 @@ impl Scheduler {
     /// Carries out a step of restoring the schedules and runs of a backup.
     ///
     /// # Errors
-    /// When the page does not decode.
+    /// When the page does not decode, or does not fit into a member's memory.
     pub fn restore_runs(
         &mut self,
         step: &RunRestoreStep,
         now: Timestamp,
-    ) -> Result<RestoredRuns, DamagedRuns> {
+    ) -> Result<RestoredRuns, RunRestoreError> {
         let (RunRestoreStep::Schedules { page, .. } | RunRestoreStep::Unfinished { page }) = step;
-        let mut restored = RestoredRuns::default();
+        let used = self.model.state.tasks().usage();
+        self.memory_limits.admit_restore(used, BYTES_PER_PAGE_BYTE * page.len())?;
 
+        let mut restored = RestoredRuns::default();
         for saved in serde_json::from_str::<Vec<SavedJob>>(page)? {
             match *step {
                 RunRestoreStep::Schedules { continues, expects_documents, .. } => {

@@ -21,11 +21,12 @@ use serde::{Deserialize, Serialize};
 use super::Scheduler;
 use crate::calls::JobError;
 use crate::state::{Change, JobRecord, RunId};
-use crate::tasks::TaskChange;
 use crate::tasks::backup::{
     Collisions, DamagedTasks, ExportedTasks, RestoreProgress, RestoredRows, TaskCursor, export,
     select_new,
 };
+use crate::tasks::memory::NoRoomToRestore;
+use crate::tasks::{TaskChange, Usage};
 
 /// The highest number of a run that a backup may claim. JSON clients can represent twice as many.
 const MAX_RESERVED_RUN: u64 = 1 << 52;
@@ -103,6 +104,9 @@ pub enum TaskRestoreError {
     /// The page is invalid.
     #[error(transparent)]
     Damaged(#[from] DamagedTasks),
+    /// The page does not fit. It can be sent again later.
+    #[error(transparent)]
+    NoRoom(#[from] NoRoomToRestore),
 }
 
 impl From<TaskRestoreError> for JobError {
@@ -207,6 +211,11 @@ impl Scheduler {
 
         let table = self.model.state.tasks();
         let groups = select_new(table, rows, progress.last_run, &mut progress.collisions)?;
+
+        let usage = |it: &RestoredRows| Usage { tasks: it.numbers.len(), bytes: it.rows.0.len() };
+        let added = groups.iter().map(|group| usage(group).memory()).sum();
+        self.memory_limits.admit_restore(table.usage(), added)?;
+
         self.free_numbers(&groups.iter().flat_map(|it| &it.numbers).copied().collect())?;
 
         for RestoredRows { job, rows, numbers } in groups {

@@ -126,16 +126,52 @@ impl MemberLimits {
         added: Usage,
         job: &JobName,
     ) -> Result<(), TaskError> {
-        self.0.retain(|_, (_, arrival)| arrival.elapsed() < LIMIT_LIFETIME);
-
-        let needed = (used.memory() + added.memory()) as u64;
-        let Some((&node, _)) = self.0.iter().find(|(_, (limit, _))| needed > *limit) else {
-            return Ok(());
-        };
+        let Some(node) = self.lacking_member(used.memory() + added.memory()) else { return Ok(()) };
 
         TASK_MEMORY.count_refusal(Some(job), Some(node));
         Err(TaskError::MemberOutOfMemory { node, used })
     }
+
+    /// Checks that this node and each member have room for `bytes` of a backup, beside the tasks that
+    /// take `used`.
+    pub(crate) fn admit_restore(
+        &mut self,
+        used: Usage,
+        bytes: usize,
+    ) -> Result<(), NoRoomToRestore> {
+        if bytes == 0 {
+            return Ok(());
+        }
+        if TASK_MEMORY.offer().is_some_and(|offer| bytes as u64 > offer) {
+            return Err(NoRoomToRestore::Scheduler);
+        }
+
+        let lacking = self.lacking_member(used.memory() + bytes);
+        lacking.map_or(Ok(()), |node| Err(NoRoomToRestore::Member(node)))
+    }
+
+    fn lacking_member(&mut self, needed: usize) -> Option<WorkerId> {
+        self.0.retain(|_, (_, arrival)| arrival.elapsed() < LIMIT_LIFETIME);
+
+        self.0.iter().find(|(_, (limit, _))| needed as u64 > *limit).map(|(node, _)| *node)
+    }
+}
+
+/// The next page of a backup's tasks or runs does not fit into a node's memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NoRoomToRestore {
+    /// The node that schedules jobs lacks the memory.
+    #[error(
+        "the node that schedules jobs has no memory left for the backup's tasks and runs; see \
+         `corelane status --budgets`"
+    )]
+    Scheduler,
+    /// Another member lacks the memory.
+    #[error(
+        "node {} has no memory left for the backup's tasks and runs; see `corelane status --budgets`",
+        .0.0
+    )]
+    Member(WorkerId),
 }
 
 #[cfg(test)]

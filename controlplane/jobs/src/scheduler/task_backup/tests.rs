@@ -128,6 +128,27 @@ fn a_repeated_restore_adds_only_the_missing_pages() {
 }
 
 #[test]
+fn a_restore_that_does_not_fit_a_member_continues_once_there_is_room() {
+    let mut old = scheduler();
+    old.enqueue_tasks("mail", &vec![NewTask::default(); 50], NOW).unwrap();
+    let pages = pages(&old);
+
+    let mut new = scheduler();
+    let first = restore(&mut new, &pages[..1]).unwrap();
+
+    let member = crate::state::WorkerId(2);
+    let no_room = NoRoomToRestore::Member(member);
+    new.memory_limits.set(member, Some(0));
+    assert_eq!(restore(&mut new, &pages), Err(no_room.into()));
+
+    let step = crate::RunRestoreStep::Unfinished { page: "[]".into() };
+    assert_eq!(new.restore_runs(&step, NOW).unwrap_err().to_string(), no_room.to_string());
+
+    new.memory_limits.set(member, None);
+    assert_eq!(restore(&mut new, &pages), Ok(50 - first));
+}
+
+#[test]
 fn only_reserved_numbers_are_free() {
     let mut old = scheduler();
     enqueue(&mut old, "mail", "a");
