@@ -63,6 +63,8 @@ pub struct Transaction {
     pub bytes: usize,
     /// The part of `bytes` that consists of large values.
     pub large_value_bytes: usize,
+    /// The memory that the queued commands will keep outside the keys. Counted only near the node's limit.
+    pub kept_bytes: usize,
     /// The database of the last queued SELECT.
     pub selected: Option<DbId>,
     /// Commands that the user may no longer run at EXEC, by their index in the queue.
@@ -90,8 +92,16 @@ pub struct Labels {
 }
 
 impl Labels {
-    fn memory(&self) -> usize {
+    /// Maximum length of a label in a log, which may hold many copies of it.
+    pub(crate) const MAX_LOGGED_BYTES: usize = 1_024;
+
+    pub(crate) fn memory(&self) -> usize {
         self.name.len() + self.library_name.len() + self.library_version.len()
+    }
+
+    /// The client's name for an entry of SLOWLOG or COMMANDLOG.
+    pub fn logged_name(&self) -> Box<[u8]> {
+        self.name[..self.name.len().min(Self::MAX_LOGGED_BYTES)].into()
     }
 }
 
@@ -119,6 +129,8 @@ pub struct Session {
     pub transaction: Option<Box<Transaction>>,
     /// Watched keys with their databases.
     pub watched: WatchedKeys,
+    /// Whether a WATCH has lacked room since the last EXEC or UNWATCH, so that the transaction must fail.
+    pub has_refused_watch: bool,
     /// Memory of the client's BCAST prefixes in its shard's tracking table, in bytes.
     pub prefix_bytes: usize,
     /// Whether replies are sent.
@@ -198,6 +210,7 @@ impl Session {
             is_monitor: false,
             transaction: None,
             watched: WatchedKeys::default(),
+            has_refused_watch: false,
             prefix_bytes: 0,
             replies: ReplyMode::On,
             no_evict: false,
@@ -235,14 +248,19 @@ impl Session {
         self.mode = ServerMode::Standalone;
     }
 
-    /// Memory that the client holds beside its buffers, in bytes: its transaction, watched keys,
-    /// subscriptions, BCAST prefixes and labels.
+    /// Memory that the client holds beside its buffers, in bytes.
+    #[inline]
     pub fn memory(&self) -> usize {
-        let transaction = self.transaction.as_ref().map_or(0, |it| it.memory());
+        self.transaction.as_ref().map_or(0, |it| it.memory()) + self.kept_memory()
+    }
+
+    /// Memory of the client's watched keys, subscriptions, BCAST prefixes and labels, in bytes.
+    #[inline]
+    pub fn kept_memory(&self) -> usize {
         let topics = self.topics.as_ref().map_or(0, |it| it.memory());
         let labels = self.labels.as_ref().map_or(0, |it| it.memory());
 
-        transaction + self.watched.memory() + topics + self.prefix_bytes + labels
+        self.watched.memory() + topics + self.prefix_bytes + labels
     }
 
     /// Whether the connection carries the commands of a proxy port.
@@ -307,6 +325,7 @@ impl Session {
         self.mode == ServerMode::Standalone
             && self.transaction.is_none()
             && self.watched.is_empty()
+            && !self.has_refused_watch
             && self.underway.is_none()
             && !self.is_listening()
             && !self.is_remote
@@ -342,6 +361,7 @@ impl From<Session> for PortableSession {
             is_monitor: _,
             transaction: _,
             watched: _,
+            has_refused_watch: _,
             prefix_bytes: _,
             is_for_filters: _,
             is_remote: _,

@@ -9,6 +9,8 @@ use std::collections::VecDeque;
 use std::io::Write;
 use std::net::SocketAddr;
 
+use base::room;
+
 use crate::command::{Args, CommandSpec};
 use crate::ids::ShardId;
 use crate::session::Session;
@@ -75,7 +77,7 @@ impl SlowCommand {
             took,
             args,
             peer,
-            name: session.labels().name.as_slice().into(),
+            name: session.labels().logged_name(),
             client_at: stands_for,
         }
     }
@@ -148,6 +150,20 @@ pub(crate) fn is_secret(spec: &CommandSpec, args: &Args<'_>, n: usize) -> bool {
     }
 }
 
+/// Drops the oldest entries of a log, which are at its back, down to `max_len`. While the node is short
+/// of room, a log keeps only half a unit, which is at least the default length.
+pub(crate) fn trim_log<T>(entries: &mut VecDeque<T>, max_len: usize) {
+    /// Upper bound of an entry's memory.
+    const ENTRY_BYTES: usize = 8 << 10;
+
+    entries.truncate(max_len);
+
+    if room::is_long_queue((entries.len() * ENTRY_BYTES) as u64) {
+        entries.truncate(room::unit() / 2 / ENTRY_BYTES);
+        entries.shrink_to(2 * entries.len());
+    }
+}
+
 /// The recent entries of SLOWLOG or one COMMANDLOG, newest first.
 #[derive(Debug, Default)]
 pub(crate) struct SlowLog {
@@ -160,7 +176,7 @@ impl SlowLog {
     pub(crate) fn add(&mut self, command: SlowCommand, max: usize) {
         self.entries.push_front((self.next, command));
         self.next += 1;
-        self.entries.truncate(max);
+        trim_log(&mut self.entries, max);
     }
 
     pub(crate) fn latest(&self) -> impl ExactSizeIterator<Item = &(u64, SlowCommand)> {
@@ -169,7 +185,7 @@ impl SlowLog {
 
     /// Removes all entries. Entry IDs keep counting.
     pub(crate) fn reset(&mut self) {
-        self.entries.clear();
+        self.entries = VecDeque::new();
     }
 }
 

@@ -18,6 +18,8 @@ use crate::reply::{Protocol, Reply};
 
 /// The approximate memory of a tracked key besides its name.
 const KEY_OVERHEAD_BYTES: usize = 200;
+/// The approximate memory of each further reader of a tracked key.
+const READER_BYTES: usize = 2 * size_of::<u64>();
 
 /// Maximum bytes of key names in one shard's tracking table. Beyond that, keys are invalidated to
 /// make room.
@@ -204,7 +206,9 @@ impl Tracking {
         };
 
         self.items -= readers.len();
-        readers.insert(connection);
+        if readers.insert(connection) {
+            self.unasked_bytes += READER_BYTES;
+        }
         // A key that never changes would otherwise collect the readers that have disconnected.
         if readers.len() > 2 * self.trackers.len() {
             readers.retain(|reader| self.trackers.contains_key(reader));

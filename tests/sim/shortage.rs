@@ -1,5 +1,6 @@
 //! The input of Redis clients on a node that has no room left.
 
+use dataplane::shard::MemoryLimits;
 use driver::sim::FaultRates;
 use shards::room::{Room, with_source};
 use shards::settings::Settings;
@@ -11,6 +12,17 @@ const WINDOW_BYTES: usize = 1 << 20;
 
 fn no_room() -> Option<Room> {
     Some(Room { free: 0, unit: 2 << 20, has_mostly_keys: true, kept_for_copies: 0 })
+}
+
+/// Below the mark at which large clients are refused, and above those of writes and work.
+fn little_room() -> Option<Room> {
+    no_room().map(|room| Room { free: 7 << 20, ..room })
+}
+
+fn request(words: &[&str]) -> String {
+    let args = words.iter().map(|word| format!("${}\r\n{word}\r\n", word.len()));
+
+    format!("*{}\r\n{}", words.len(), args.collect::<String>())
 }
 
 fn set(key: &str, len: usize) -> String {
@@ -33,6 +45,17 @@ impl Scene {
         };
 
         Self { node: Node::new(shards, 1, Settings::default(), rates, 1, None) }
+    }
+
+    /// Tells the shards that the memory is nearly used up, and that all clients should hold 64 KiB.
+    fn limit_memory(&self) {
+        let limits = MemoryLimits {
+            key_ceiling: 100 << 20,
+            redis_clients: 64 << 10,
+            ..MemoryLimits::default()
+        };
+
+        self.node.handle(0).memory_pressure.set(limits);
     }
 
     fn connect(&mut self) -> usize {
@@ -147,4 +170,108 @@ fn an_incomplete_request_is_refused_unless_it_is_short() {
 
     assert!(ask_in_parts(&set("k", 10_000)).starts_with("-OOM"));
     assert_eq!(ask_in_parts("*2\r\n$3\r\nDEL\r\n$1\r\nk\r\n"), ":0\r\n");
+}
+
+#[test]
+fn a_queued_long_request_asks_for_room_again() {
+    let element = "e".repeat(1_000);
+
+    for shards in [1, 3] {
+        let mut scene = Scene::new(shards);
+        let operator = scene.connect();
+        let client = scene.connect();
+
+        // The keys belong to different shards.
+        for key in ["a", "b", "c"] {
+            let push = request(&[vec!["RPUSH", key], vec![&element; 200]].concat());
+            let mut run_after_pause = |source| {
+                scene.ask(operator, "CLIENT PAUSE 100000 WRITE\r\n");
+                scene.send(client, &format!("{push}LLEN {key}\r\n"));
+
+                with_source(source, || scene.ask(operator, "CLIENT UNPAUSE\r\n"));
+                scene.read(client)
+            };
+
+            let replies = run_after_pause(no_room);
+            assert!(replies.starts_with("-OOM") && replies.ends_with("\r\n:0\r\n"), "{replies}");
+            assert_eq!(run_after_pause(little_room), ":200\r\n:200\r\n");
+        }
+    }
+}
+
+#[test]
+fn each_watch_and_subscription_without_room_gets_a_reply() {
+    for (shards, command) in [(1, "WATCH"), (3, "WATCH"), (1, "PSUBSCRIBE"), (3, "PSUBSCRIBE")] {
+        let mut scene = Scene::new(shards);
+        let client = scene.connect();
+        let requests: String = (0..500).map(|n| format!("{command} {n:0200}\r\n")).collect();
+        assert!(!scene.ask(client, &requests).contains("-OOM"));
+
+        scene.limit_memory();
+        let replies = with_source(little_room, || scene.ask(client, &requests));
+        assert_eq!(replies.matches("-OOM").count(), 500, "{shards} shards: {command}");
+
+        let reply = with_source(little_room, || scene.ask(client, "PING\r\n"));
+        assert!(reply.to_uppercase().contains("PONG"), "{shards} shards: {command}");
+    }
+}
+
+#[test]
+fn a_transaction_fails_after_any_refused_watch() {
+    let key = "k".repeat(1_000);
+    let short = request(&["WATCH", "a", "b", "c"]);
+    let many_keys = request(&[vec!["WATCH"], vec![&key; 200]].concat());
+    let long_key = request(&["WATCH", &key.repeat(100)]);
+    let transaction = "MULTI\r\nINCR n\r\nEXEC\r\n";
+
+    for shards in [1, 3] {
+        for watch in [&short, &many_keys, &long_key] {
+            let mut scene = Scene::new(shards);
+            let client = scene.connect();
+            scene.limit_memory();
+
+            assert!(with_source(no_room, || scene.ask(client, watch)).starts_with("-OOM"));
+            assert!(scene.ask(client, transaction).contains("-EXECABORT"), "{watch:.30}");
+            assert!(scene.ask(client, transaction).ends_with(":1\r\n"));
+        }
+    }
+}
+
+#[test]
+fn another_discarded_request_does_not_fail_the_next_transaction() {
+    let mut scene = Scene::new(1);
+    let client = scene.connect();
+
+    assert!(with_source(no_room, || scene.ask(client, &set("k", 100_000))).starts_with("-OOM"));
+    assert!(scene.ask(client, "MULTI\r\nINCR n\r\nEXEC\r\n").ends_with(":1\r\n"));
+}
+
+#[test]
+fn an_operator_connects_after_a_flood_and_earlier_clients_stay() {
+    const EARLIER_CLIENTS: usize = 40;
+
+    for (shards, flood) in [(1, "PING\r\n"), (3, "PING\r\n"), (3, "BLPOP queue 0\r\n")] {
+        let mut scene = Scene::new(shards);
+        let earlier: Vec<_> = (0..EARLIER_CLIENTS).map(|_| scene.connect()).collect();
+        assert_eq!(scene.ask(earlier[0], "SET k v\r\n"), "+OK\r\n");
+
+        with_source(no_room, || {
+            for _ in 0..200 {
+                let client = scene.connect();
+                scene.send(client, flood);
+            }
+
+            let operator = scene.connect();
+            assert_eq!(scene.ask(operator, "DEL k\r\n"), ":1\r\n", "{shards} shards: {flood}");
+
+            let info = scene.ask(operator, "INFO clients\r\n");
+            let clients = info.lines().find_map(|line| line.strip_prefix("connected_clients:"));
+            let guests = clients.unwrap().parse::<usize>().unwrap() - EARLIER_CLIENTS;
+            assert!(guests <= 32 * usize::from(shards), "{guests} guests");
+
+            for client in earlier {
+                assert_eq!(scene.ask(client, "PING\r\n"), "+PONG\r\n");
+            }
+        });
+    }
 }

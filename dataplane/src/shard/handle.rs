@@ -3,7 +3,7 @@
 #![forbid(unsafe_code)]
 
 use std::ops::Deref;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use driver::telemetry::{Mailbox, Stages, TlsStats};
@@ -19,9 +19,6 @@ const DRAIN: Nanos = Nanos(30_000_000_000);
 #[derive(Debug, Default)]
 pub struct ShardHandle {
     pub(super) cache: Arc<CacheHandle>,
-    /// The number of Redis clients when there last was room for another. Used only on the first shard's
-    /// handle.
-    pub(super) fitting_redis_clients: AtomicU64,
     /// Whether the shard has stopped accepting clients.
     pub(super) closed: AtomicBool,
     /// The time limit for in-flight requests at shutdown, if [`ShardHandle::limit_drain`] has set

@@ -3,7 +3,6 @@
 #![forbid(unsafe_code)]
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 use driver::Owner;
 use host_info::descriptors::Supply;
@@ -36,26 +35,9 @@ pub(super) fn check(
         return Some(Shortage::Descriptors);
     }
 
-    let lacks_memory = match system {
-        Owner::Resp => lacks_memory_for_redis_clients(node),
-        _ => !room::has(Need::Connection, 0),
-    };
+    // Redis clients can delete keys, so the cache finds a place for them.
+    let lacks_memory = system != Owner::Resp && !room::has(Need::Connection, 0);
     lacks_memory.then_some(Shortage::Memory)
-}
-
-/// Redis clients can delete keys, so they are refused last: when the reserve has no room for a short
-/// request from each, and a few more have come since it last had.
-fn lacks_memory_for_redis_clients(node: &[Arc<ShardHandle>]) -> bool {
-    const REQUEST_BYTES: usize = 2 << 10;
-
-    let clients = connections(node, Owner::Resp);
-    let fitting = &node[0].fitting_redis_clients;
-
-    if room::with_reserve(|| room::left(Need::Relay)) > clients as usize * REQUEST_BYTES {
-        fitting.store(clients, Relaxed);
-        return false;
-    }
-    clients >= fitting.load(Relaxed) + MIN_CONNECTIONS
 }
 
 #[cold]
@@ -132,21 +114,5 @@ mod tests {
         let shortages = room::with_source(full, check_all);
 
         assert_eq!(shortages, [None, Some(Shortage::Memory), Some(Shortage::Memory)]);
-    }
-
-    #[test]
-    fn only_a_few_more_redis_clients_connect_once_the_reserve_is_used() {
-        fn with_free<const MIB: u64>() -> Option<Room> {
-            Some(Room { free: MIB << 20, unit: 2 << 20, has_mostly_keys: true, kept_for_copies: 0 })
-        }
-        let node: [Arc<ShardHandle>; 1] = Default::default();
-        (0..500).for_each(|_| _ = node[0].clients.of(Owner::Resp).admit(999));
-
-        let shortage = || check(&node, Owner::Resp, Supply::Ample, true);
-        assert_eq!(room::with_source(with_free::<4>, shortage), None);
-        assert_eq!(room::with_source(with_free::<3>, shortage), None, "an operator");
-
-        (0..MIN_CONNECTIONS).for_each(|_| _ = node[0].clients.of(Owner::Resp).admit(999));
-        assert_eq!(room::with_source(with_free::<3>, shortage), Some(Shortage::Memory));
     }
 }

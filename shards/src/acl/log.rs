@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use super::Reason;
 use crate::reply::Reply;
+use crate::slow_log::trim_log;
 use crate::time::UnixMs;
 
 /// Time window in which equal denials share one ACL LOG entry.
@@ -69,11 +70,11 @@ impl AclLog {
             }
         };
         self.groups.push_front(group);
-        self.groups.truncate(max_len);
+        trim_log(&mut self.groups, max_len);
     }
 
     pub(crate) fn clear(&mut self) {
-        self.groups.clear();
+        self.groups = VecDeque::new();
     }
 
     /// Encodes the newest `count` entries.

@@ -14,7 +14,7 @@ use replication::Role;
 use store::Section;
 use store::journal::Record;
 
-use super::connection::client::describe;
+use super::connection::client::describe_for_log;
 use super::{
     Args, Availability, CommandError, CommandSpec, Context, Flags, NodeApi, Shard, databases,
     select_of,
@@ -179,7 +179,7 @@ impl Shard {
                     let mut client_info = Vec::new();
                     let mut visit = |session: &Session, stats| {
                         if !session.is_remote && session.connection == connection {
-                            client_info = describe(self, session, stats, now);
+                            client_info = describe_for_log(self, session, stats, now);
                         }
                     };
                     session.into_iter().for_each(|session| visit(session, node.own_stats()));
@@ -280,7 +280,7 @@ pub(super) fn rejection(
     let (denial, request) = check(shard, session, spec, args).err()?;
     let context = if session.transaction.is_some() { "multi" } else { "toplevel" };
     let entry = LogEntry::new(denial.reason, context, denial.object(&request), session.username());
-    shard.log_denial(entry, describe(shard, session, node.own_stats(), now), now);
+    shard.log_denial(entry, describe_for_log(shard, session, node.own_stats(), now), now);
     let code = if denial.reason == Reason::SortPattern { "ERR" } else { "NOPERM" };
     Some(format!("{code} {}", denial.message(session.username(), &request, false)))
 }
@@ -297,7 +297,7 @@ pub fn recheck_transaction(shard: &mut Shard, session: &mut Session, node: &dyn 
             continue;
         };
         let entry = LogEntry::new(denial.reason, "multi", denial.object(&request), &user.name);
-        shard.log_denial(entry, describe(shard, session, node.own_stats(), now), now);
+        shard.log_denial(entry, describe_for_log(shard, session, node.own_stats(), now), now);
         let reason = match denial.reason {
             Reason::Command => "no permission to execute the command or subcommand",
             Reason::Key => "no permission to touch the specified keys",
@@ -335,6 +335,10 @@ pub(super) fn authenticate(
     }
     let context = if c.in_exec { "multi" } else { "toplevel" };
     let entry = LogEntry::new(Reason::Auth, context, c.spec.name.as_bytes(), name);
-    c.shard.log_denial(entry, describe(c.shard, c.session, c.node.own_stats(), c.now), c.now);
+    c.shard.log_denial(
+        entry,
+        describe_for_log(c.shard, c.session, c.node.own_stats(), c.now),
+        c.now,
+    );
     Err(CommandError::Text("WRONGPASS invalid username-password pair or user is disabled."))
 }

@@ -87,6 +87,11 @@ impl<'a> Args<'a> {
         Some(&self.bytes[span.start as usize..][..span.len as usize])
     }
 
+    /// The positions of the arguments. A large one has the length 0.
+    pub fn spans(&self) -> &'a [Span] {
+        self.spans
+    }
+
     /// The size of the buffer that holds the arguments. It is their own size for the call of a script.
     pub(crate) fn inline_bytes(&self) -> usize {
         self.bytes.len()
@@ -299,6 +304,12 @@ impl OwnedArgs {
             bytes.extend_from_slice(part);
         }
         Self { bytes, spans, blobs: Vec::new() }
+    }
+
+    /// Whether there are large arguments, or so many short ones that a copy must ask for room.
+    #[inline]
+    pub fn is_long(&self) -> bool {
+        self.bytes.len() >= base::room::STEP_BYTES || !self.blobs.is_empty()
     }
 
     /// Heap bytes in use, including allocator overhead.

@@ -23,6 +23,7 @@ mod forwarding;
 mod functions;
 mod handover;
 mod incremental;
+mod kept_state;
 mod key_browser;
 mod key_search;
 mod limit_check;
@@ -77,6 +78,7 @@ pub(crate) use events::notify_as;
 pub use forwarding::{Combine, ProxyRoute, RelayRoute};
 pub use handover::Handover;
 pub use incremental::{IncrementalOp, STEP_ENTRIES};
+pub use kept_state::{DISCARDED_WATCH, kept_bytes};
 pub use key_browser::{KeyInfo, KeyQuery, KeyReport, ValuePreview};
 pub use key_search::KeySearch;
 pub use limit_check::LimitChecker;
@@ -839,7 +841,7 @@ pub fn count_operation(shard: &Shard, specs: &[&'static CommandSpec], reply: &Re
 #[inline]
 pub fn admit(
     shard: &mut Shard,
-    session: &Session,
+    session: &mut Session,
     (spec, args): (&'static CommandSpec, &Args<'_>),
     now: Now,
     reply: &mut Reply,
@@ -853,7 +855,11 @@ pub fn admit(
 
     let has_room = match spec.flags.has(Flags::DENYOOM) {
         true => shard.has_room_for(spec, args, now),
-        false => !spec.flags.has(Flags::MAY_GROW) || shard.has_room_to_change(args),
+        false if !spec.flags.has(Flags::MAY_GROW) || shard.memory_ceiling == 0 => true,
+        false if spec.flags.has(Flags::KEEPS_ARGS) => {
+            return admit_kept_state(shard, session, spec, args, now, reply);
+        }
+        false => shard.has_room_to_change(args),
     };
     if has_room {
         return true;
@@ -861,6 +867,26 @@ pub fn admit(
 
     shard.stats.refused_out_of_memory.add(1);
     reject_unadmitted(shard, session, (spec, args), &CommandError::OutOfMemory.text(), now, reply);
+    false
+}
+
+/// Like [`admit`], for a command with [`Flags::KEEPS_ARGS`] on a node whose memory is limited.
+#[inline(never)]
+fn admit_kept_state(
+    shard: &mut Shard,
+    session: &mut Session,
+    spec: &'static CommandSpec,
+    args: &Args<'_>,
+    now: Now,
+    reply: &mut Reply,
+) -> bool {
+    if kept_state::has_room_to_keep(session, spec, kept_bytes(shard, spec, args)) {
+        return true;
+    }
+
+    session.note_refusal(spec);
+    shard.stats.refused_client_memory.add(1);
+    reject_unadmitted(shard, session, (spec, args), CommandError::NO_ROOM, now, reply);
     false
 }
 
@@ -889,7 +915,8 @@ fn refuse_unknown(
     if let Some(transaction) = &mut session.transaction {
         transaction.refused = true;
     }
-    let is_discarded = args.at(0) == DISCARDED_REQUEST;
+    session.has_refused_watch |= args.at(0) == DISCARDED_WATCH;
+    let is_discarded = matches!(args.at(0), DISCARDED_REQUEST | DISCARDED_WATCH);
     shard.stats.refused_unknown.add((!is_discarded).into());
     let mut text = b"ERR ".to_vec();
     if is_discarded {

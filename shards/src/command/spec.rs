@@ -72,8 +72,11 @@ impl Flags {
     /// The write also runs on a node without room, since it only removes data or asks for room itself.
     pub const ALLOW_FULL: Self = Self(1 << 25);
     /// The write is allowed at `maxmemory`, but may take memory, like EXPIRE. The table sets this flag for
-    /// each write that has neither [`Self::DENYOOM`] nor [`Self::ALLOW_FULL`].
+    /// each write that has neither [`Self::DENYOOM`] nor [`Self::ALLOW_FULL`], and with
+    /// [`Self::KEEPS_ARGS`].
     pub const MAY_GROW: Self = Self(1 << 26);
+    /// The command keeps its arguments outside the keys, like SUBSCRIBE, and asks for their room.
+    pub const KEEPS_ARGS: Self = Self(1 << 30);
 
     /// The union of both flag sets.
     pub const fn and(self, other: Self) -> Self {

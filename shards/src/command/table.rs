@@ -91,6 +91,7 @@ impl CommandSpec {
 
         let may_grow =
             flags.has(Flags::WRITE) && !flags.has(Flags::DENYOOM) && !flags.has(Flags::ALLOW_FULL);
+        let may_grow = may_grow || flags.has(Flags::KEEPS_ARGS);
         let flags = if may_grow { flags.and(Flags::MAY_GROW) } else { flags };
 
         let (proxy_route, relay_route) = default_routes(group, flags, keys);

@@ -4,6 +4,7 @@ mod audit;
 mod changes;
 mod connections;
 mod definitions;
+mod kept_state;
 mod memory;
 mod replay;
 mod rewrite;

@@ -265,12 +265,27 @@ impl Scripts {
             if self.evaluated == EVALUATED_MAX {
                 self.forget_oldest();
             }
+            self.shrink_if_short();
             self.evaluated += 1;
         }
         self.uses += 1;
         self.by_text.insert(text_hash(&script.text), script.sha);
         self.text_bytes += script.text.len();
         self.known.insert(script.sha, Known { script, stays, used: self.uses });
+    }
+
+    /// Forgets old scripts of EVAL while the node is short of room. Clients send them again.
+    fn shrink_if_short(&mut self) {
+        let evaluated_bytes = |scripts: &Self| {
+            let evaluated = scripts.known.values().filter(|known| !known.stays);
+            evaluated.map(|known| known.script.text.len() as u64).sum()
+        };
+
+        while base::room::is_long_queue(self.text_bytes as u64)
+            && base::room::is_long_queue(evaluated_bytes(self))
+        {
+            self.forget_oldest();
+        }
     }
 
     fn forget_oldest(&mut self) {

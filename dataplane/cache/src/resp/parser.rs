@@ -72,11 +72,11 @@ pub enum Step {
 }
 
 impl Step {
-    /// The stand-in for a request that ends at `end`, and for which there is no memory.
-    pub fn discarded(end: usize) -> Self {
-        let spans = vec![Span { start: 0, len: DISCARDED_REQUEST.len() as u32 }];
+    /// The stand-in `name` for a request that ends at `end`, and for which there is no memory.
+    pub fn discarded(name: &[u8], end: usize) -> Self {
+        let spans = vec![Span { start: 0, len: name.len() as u32 }];
 
-        Self::Unquoted { end, bytes: DISCARDED_REQUEST.to_vec(), spans }
+        Self::Unquoted { end, bytes: name.to_vec(), spans }
     }
 }
 
@@ -301,7 +301,7 @@ impl Parser {
                 State::Broken => return Err(ProtocolError::LineEnd),
                 State::Skip { bytes: 0, left: 0 } => {
                     self.state = State::Start;
-                    return Ok(Step::discarded(self.at));
+                    return Ok(Step::discarded(DISCARDED_REQUEST, self.at));
                 }
                 State::Skip { bytes: 0, left } => match self.bulk_length(input, limits)? {
                     None => return Ok(Step::More),

@@ -146,6 +146,10 @@ impl Session {
                 self.subscriptions.discard_messages();
                 self.is_closing = true;
             }
+            (SessionEffect::Watch(slot), Some(error)) if error.starts_with(b"-OOM") => {
+                self.transaction.lose_watches(slot);
+                out.bytes.extend_from_slice(error);
+            }
             (_, Some(error)) => out.bytes.extend_from_slice(error),
             (SessionEffect::Login(login), None) => self.log_in(login, out),
             (SessionEffect::Multi, None) => self.transaction.begin(out),

@@ -66,6 +66,11 @@ impl TransactionState {
         out.ok();
     }
 
+    /// Makes the next EXEC fail, because the primary has had no room for a WATCH.
+    pub(super) fn lose_watches(&mut self, slot: SlotId) {
+        self.watches = Some(Watches { slot, link: None });
+    }
+
     pub(super) fn watch(&mut self, slot: SlotId, link: Option<ConnKey>, out: &mut Reply) {
         let is_intact = self.watches.is_none_or(|earlier| earlier.link == link);
         self.watches = Some(Watches { slot, link: link.filter(|_| is_intact) });

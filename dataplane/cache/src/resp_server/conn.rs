@@ -17,8 +17,9 @@ use shards::time::Nanos;
 use shards::timer_wheel::TimerId;
 
 use super::blocking::guard::{GuardObserver, WaitGuard};
-use super::cross_shard::in_flight::{InFlight, QueuedRequest};
+use super::cross_shard::in_flight::InFlight;
 use super::cross_shard::pipeline_window::{PipelineWindow, Progress};
+use super::cross_shard::queued::QueuedRequest;
 use super::drain::ClientDrain;
 use super::execute::batch::Fault;
 use super::input::input_buffer::Input;
@@ -29,7 +30,7 @@ use super::output::pubsub::TrailingMessages;
 
 /// Approximate memory of an argument of a blocked command, without its bytes. Most are keys, each
 /// with a place in a queue of blocked clients.
-const BLOCKED_ARGUMENT_BYTES: usize = 128;
+pub(super) const BLOCKED_ARGUMENT_BYTES: usize = 128;
 
 /// Whether a connection may parse further requests, or else what it is waiting for.
 #[derive(Debug)]

@@ -15,7 +15,7 @@ use store::journal::Position;
 use super::RespServer;
 use super::blocking::blocked::WaitEnd;
 use super::conn::{Conn, Gate, Reason};
-use super::cross_shard::in_flight::QueuedRequest;
+use super::cross_shard::queued::QueuedRequest;
 use super::execute::batch::Fault;
 use crate::relay::LINK_DRAINED;
 use crate::shard::{Context, DrainScope, LastOutput, ReceivedInput};

@@ -13,6 +13,7 @@ use store::stats::MemcachedStat;
 use super::RespServer;
 use super::blocking::blocked::WaitEnd;
 use super::conn::{Conn, Gate, Reason};
+use super::guests::has_room_for_clients;
 use super::migration::Mobility;
 use super::output::export::end_dumps;
 use super::output::pubsub::number_of;
@@ -63,8 +64,21 @@ impl RespServer {
         );
     }
 
+    /// Refuses an admitted client, because the node has no memory for it.
+    #[cold]
+    pub(crate) fn refuse_admitted<D: Driver>(&self, cx: &Context<'_, D>, conn: AcceptedConn) {
+        self.stats.departed_connections.add(1);
+        cx.node[0].clients.of(Owner::Resp).leave();
+        self.refuse_client(conn.socket, conn.listener);
+    }
+
     /// Registers an accepted connection with this shard.
     pub(crate) fn open<D: Driver>(&mut self, cx: &mut Context<'_, D>, conn: AcceptedConn) {
+        let is_guest = !has_room_for_clients(cx);
+        if is_guest && !self.make_way_for_guest(cx) {
+            return self.refuse_admitted(cx, conn);
+        }
+
         let AcceptedConn { socket, client, listener, .. } = conn;
         let mode =
             if let Service::Resp(mode) = listener.service { mode } else { ServerMode::Standalone };
@@ -92,8 +106,14 @@ impl RespServer {
         session.connection = number_of(key);
         session.is_direct = listener.service == Service::Direct;
 
-        let mobility =
-            if mode == ServerMode::Standalone { Mobility::Free } else { Mobility::Fixed };
+        if is_guest {
+            self.guests.push(key);
+        } else {
+            self.guests.clear(); // there is room for them, too
+        }
+
+        let may_move = mode == ServerMode::Standalone && !is_guest;
+        let mobility = if may_move { Mobility::Free } else { Mobility::Fixed };
         if listener.service == Service::Memcached {
             speak_memcached(cx.shard, &mut session, cx.shard.settings.memcached.skips_auth);
         }

@@ -22,6 +22,7 @@ mod conn;
 mod cross_shard;
 mod drain;
 mod execute;
+mod guests;
 mod input;
 mod lifecycle;
 mod lock_timer;
@@ -77,6 +78,7 @@ use execute::eviction::EvictionProgress;
 use execute::node_view::Node;
 use execute::prefetch::Prefetcher;
 use execute::scripts::RunningScript;
+pub(crate) use guests::has_room_for_clients;
 use lock_timer::LockTimer;
 use migration::Migrations;
 pub(crate) use migration::MovedClient;
@@ -122,6 +124,8 @@ pub(crate) struct RespServer {
     conns: ClientTable,
     socketless: socketless::Socketless,
     clients: usize,
+    /// The clients that have connected without room. Some may have left.
+    guests: Vec<ConnKey>,
     batch: Box<Batch>,
     /// A second request batch that takes the place of `batch` while that one executes. Swapping
     /// boxes is cheaper than moving their contents.
@@ -285,6 +289,7 @@ impl RespServer {
             conns: ClientTable::default(),
             socketless: socketless::Socketless::default(),
             clients: 0,
+            guests: Vec::new(),
             batch: Box::default(),
             spare_batch: None,
             prefetcher: Prefetcher::new(),

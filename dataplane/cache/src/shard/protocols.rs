@@ -215,10 +215,17 @@ impl Protocols {
 
     /// Passes an admitted client to its protocol on this shard.
     pub(super) fn adopt<D: Driver>(&mut self, cx: &mut Context<'_, D>, conn: AcceptedConn) {
-        match conn.listener.service {
-            Service::RespProxy => self.resp_proxy(cx.now).adopt(cx, conn),
-            service if cx.serves_clients(service == Service::Direct) => self.resp.open(cx, conn),
-            _ => self.relay(cx.now).adopt(cx, conn),
+        let service = conn.listener.service;
+        let is_proxied = service == Service::RespProxy;
+
+        if !is_proxied && cx.serves_clients(service == Service::Direct) {
+            self.resp.open(cx, conn);
+        } else if !resp_server::has_room_for_clients(cx) {
+            self.resp.refuse_admitted(cx, conn);
+        } else if is_proxied {
+            self.resp_proxy(cx.now).adopt(cx, conn);
+        } else {
+            self.relay(cx.now).adopt(cx, conn);
         }
     }
 

@@ -9,11 +9,12 @@ use store::pace;
 use crate::ids::ClientId;
 use crate::pubsub::Topic;
 use crate::reply::Protocol;
-use crate::session::{ReplyMode, Session};
+use crate::session::{Labels, ReplyMode, Session};
 use crate::time::Now;
 
 use super::client_filter::{ClientFilter, capabilities, display_address, flags, seconds_since};
 use super::tracking::redirect_of;
+use crate::command::working_memory::ask;
 use crate::command::{CommandError, ConnStats, Context, Flow, Shard};
 
 type Done = Result<(), CommandError>;
@@ -37,11 +38,10 @@ pub(crate) fn id(c: &mut Context<'_>) -> Done {
 
 pub(crate) fn getname(c: &mut Context<'_>) -> Done {
     if c.session.labels().name.is_empty() {
-        c.reply.null()
-    } else {
-        c.reply.bulk(&c.session.labels().name)
+        c.reply.null();
+        return Ok(());
     }
-    Ok(())
+    c.reply.guarded(|reply| reply.bulk(&c.session.labels().name))
 }
 
 pub(crate) fn setname(c: &mut Context<'_>) -> Done {
@@ -84,7 +84,35 @@ pub(crate) fn capa(c: &mut Context<'_>) -> Done {
 }
 
 /// Formats one line of CLIENT LIST, with the Redis fields that apply to Corelane.
-pub(crate) fn describe(shard: &Shard, session: &Session, stats: ConnStats, now: Now) -> Vec<u8> {
+fn describe(shard: &Shard, session: &Session, stats: ConnStats, now: Now) -> Vec<u8> {
+    format_line(shard, session, stats, now, usize::MAX)
+}
+
+/// Like [`describe`], for ACL LOG, which truncates long names.
+pub(crate) fn describe_for_log(
+    shard: &Shard,
+    session: &Session,
+    stats: ConnStats,
+    now: Now,
+) -> Vec<u8> {
+    format_line(shard, session, stats, now, Labels::MAX_LOGGED_BYTES)
+}
+
+/// The memory of a client's line of CLIENT LIST, with its copies on the way into the reply.
+fn description_bytes(session: &Session) -> usize {
+    const LINE_BYTES: usize = 400;
+    const COPIES: usize = 3;
+
+    COPIES * (LINE_BYTES + session.labels().memory())
+}
+
+fn format_line(
+    shard: &Shard,
+    session: &Session,
+    stats: ConnStats,
+    now: Now,
+    max_name_bytes: usize,
+) -> Vec<u8> {
     base::spend(DESCRIPTION_NS);
 
     let (age, idle) = (seconds_since(now, session.created), seconds_since(now, session.last_seen));
@@ -95,7 +123,8 @@ pub(crate) fn describe(shard: &Shard, session: &Session, stats: ConnStats, now: 
     let resp = if session.protocol == Protocol::Resp3 { 3 } else { 2 };
     let command = session.last_command.map_or("NULL", |spec| spec.name);
     let listens = |topic| session.topics.as_ref().map_or(0, |topics| topics.count(topic));
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let text =
+        |name: &[u8]| String::from_utf8_lossy(&name[..name.len().min(max_name_bytes)]).into_owned();
     let mut line = String::new();
     // Writing to a string cannot fail.
     let _ = write!(
@@ -133,6 +162,8 @@ pub(crate) fn describe(shard: &Shard, session: &Session, stats: ConnStats, now: 
 }
 
 pub(crate) fn info(c: &mut Context<'_>) -> Done {
+    ask(description_bytes(c.session))?;
+
     let line = describe(c.shard, c.session, c.node.own_stats(), c.now);
     c.reply.verbatim(&line);
     Ok(())
@@ -142,15 +173,28 @@ pub(crate) fn list(c: &mut Context<'_>) -> Done {
     let filter = ClientFilter::parse(c)?;
     let (me, skip_me) = (c.session.id, filter.skip_me == Some(true));
     let (own, now) = (c.node.own_stats(), c.now);
-    let mut lines = Vec::new();
-    if !c.session.is_remote && !skip_me && filter.meets(c.shard, c.session, own, now) {
-        lines.push((c.session.id, describe(c.shard, c.session, own, now)));
-    }
-    c.each_client(&mut |session, stats| {
-        // When running on behalf of a remote client, that client also appears in this iteration.
-        if filter.meets(c.shard, session, stats, now) && !(skip_me && session.id == me) {
-            lines.push((session.id, describe(c.shard, session, stats, now)));
+
+    let each_listed = |visit: &mut dyn FnMut(&Session, ConnStats)| {
+        if !c.session.is_remote && !skip_me && filter.meets(c.shard, c.session, own, now) {
+            visit(c.session, own);
         }
+        c.each_client(&mut |session, stats| {
+            // When running on behalf of a remote client, that client also appears in this iteration.
+            if filter.meets(c.shard, session, stats, now) && !(skip_me && session.id == me) {
+                visit(session, stats);
+            }
+        });
+    };
+
+    if c.shard.memory_ceiling > 0 {
+        let mut bytes = 0;
+        each_listed(&mut |session, _| bytes += description_bytes(session));
+        ask(bytes)?;
+    }
+
+    let mut lines = Vec::new();
+    each_listed(&mut |session, stats| {
+        lines.push((session.id, describe(c.shard, session, stats, now)));
     });
     pace::sort_by(&mut lines, Ord::cmp);
 

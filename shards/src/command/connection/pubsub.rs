@@ -283,9 +283,11 @@ fn own_channels(c: &mut Context<'_>, topic: Topic) -> Done {
         .filter(|name| partition.home(slot_of(name)) == me)
         .filter(|name| pattern.is_none_or(|pattern| glob::matches(pattern, name, false)))
         .collect();
-    c.reply.array(names.len());
-    names.into_iter().for_each(|name| c.reply.bulk(name));
-    Ok(())
+
+    c.reply.guarded(|reply| {
+        reply.array(names.len());
+        names.into_iter().for_each(|name| reply.bulk(name));
+    })
 }
 
 pub(crate) fn channels(c: &mut Context<'_>) -> Done {

@@ -15,6 +15,7 @@ use crate::slot::slot_of;
 use crate::time::Now;
 
 use super::pubsub;
+use crate::command::kept_state::{has_room_to_keep, kept_bytes};
 use crate::command::working_memory::{WriteBarrier, limit_queued_reply};
 use crate::command::{
     Args, Availability, COMMAND_NS, CommandError, CommandSpec, Context, Flags, Flow, Group, Shard,
@@ -36,6 +37,13 @@ pub(crate) fn queue(
     reply: &mut Reply,
 ) {
     base::spend(COMMAND_NS);
+
+    if spec.flags.has(Flags::KEEPS_ARGS) && !has_room_to_queue(shard, session, spec, args) {
+        shard.stats.refused_client_memory.add(1);
+        shard.stats.count_error(CommandError::NO_ROOM);
+        session.transaction.iter_mut().for_each(|transaction| transaction.abort());
+        return reply.error(CommandError::NO_ROOM.as_bytes());
+    }
 
     let selected = select_of(spec, args, databases(shard, session));
     let Some(transaction) = &mut session.transaction else { return };
@@ -79,6 +87,22 @@ pub(crate) fn queue(
     reply.simple("QUEUED");
 }
 
+/// Whether the node has room for the state that a transaction keeps, with one more command.
+#[cold]
+fn has_room_to_queue(
+    shard: &Shard,
+    session: &mut Session,
+    spec: &CommandSpec,
+    args: &Args<'_>,
+) -> bool {
+    let transaction = session.transaction.as_mut().filter(|_| shard.memory_ceiling > 0);
+    let Some(transaction) = transaction else { return true };
+
+    transaction.kept_bytes += kept_bytes(shard, spec, args);
+    let bytes = transaction.kept_bytes;
+    has_room_to_keep(session, spec, bytes)
+}
+
 impl Transaction {
     /// Frees the queued commands, for lack of memory. EXEC will fail.
     pub fn abort(&mut self) {
@@ -120,6 +144,7 @@ pub fn discard_transaction(shard: &mut Shard, session: &mut Session) {
 }
 
 fn unwatch_all(shard: &mut Shard, session: &mut Session) {
+    session.has_refused_watch = false;
     if session.watched.is_empty() {
         return;
     }
@@ -143,7 +168,9 @@ pub(crate) fn request_unwatch(
 }
 
 pub(crate) fn multi(c: &mut Context<'_>) -> Done {
-    c.session.transaction = Some(Box::new(Transaction::default()));
+    let refused = c.session.has_refused_watch;
+
+    c.session.transaction = Some(Box::new(Transaction { refused, ..Transaction::default() }));
     c.reply.ok();
     Ok(())
 }

@@ -168,9 +168,10 @@ pub(crate) fn getuser(c: &mut Context<'_>) -> Done {
 }
 
 pub(crate) fn list(c: &mut Context<'_>) -> Done {
-    c.reply.array(c.shard.users.count());
-    c.shard.users.all().into_iter().for_each(|user| c.reply.bulk(&user.describe()));
-    Ok(())
+    c.reply.guarded(|reply| {
+        reply.array(c.shard.users.count());
+        c.shard.users.all().into_iter().for_each(|user| reply.bulk(&user.describe()));
+    })
 }
 
 pub(crate) fn users(c: &mut Context<'_>) -> Done {
@@ -231,8 +232,7 @@ pub(crate) fn log(c: &mut Context<'_>) -> Done {
         Some(_) => usize::try_from(c.integer(2)?).unwrap_or(0),
         None => 10,
     };
-    c.shard.acl_log.encode(count, c.now.unix_ms(), c.reply);
-    Ok(())
+    c.reply.guarded(|reply| c.shard.acl_log.encode(count, c.now.unix_ms(), reply))
 }
 
 pub(crate) fn dryrun(c: &mut Context<'_>) -> Done {

@@ -48,21 +48,23 @@ fn reply_latest(
     let log = log(c)?;
     let all = c.shard.command_logs[log as usize].latest();
     let count = usize::try_from(wanted).map_or(all.len(), |wanted| all.len().min(wanted));
-    c.reply.array(count);
-    for (number, slow) in all.take(count) {
-        c.reply.array(6);
-        c.reply.integer(*number as i64);
-        c.reply.integer(slow.at as i64);
-        c.reply.integer(match log {
-            CommandLog::Slow => (slow.took.0 / 1_000) as i64,
-            CommandLog::LargeRequest | CommandLog::LargeReply => slow.bytes as i64,
-        });
-        c.reply.array(slow.args.iter().len());
-        slow.args.iter().for_each(|arg| c.reply.bulk(arg));
-        c.reply.bulk(display_address(None, slow.peer).as_bytes());
-        c.reply.bulk(&slow.name);
-    }
-    Ok(())
+
+    c.reply.guarded(|reply| {
+        reply.array(count);
+        for (number, slow) in all.take(count) {
+            reply.array(6);
+            reply.integer(*number as i64);
+            reply.integer(slow.at as i64);
+            reply.integer(match log {
+                CommandLog::Slow => (slow.took.0 / 1_000) as i64,
+                CommandLog::LargeRequest | CommandLog::LargeReply => slow.bytes as i64,
+            });
+            reply.array(slow.args.iter().len());
+            slow.args.iter().for_each(|arg| reply.bulk(arg));
+            reply.bulk(display_address(None, slow.peer).as_bytes());
+            reply.bulk(&slow.name);
+        }
+    })
 }
 
 fn reply_len(c: &mut Context<'_>, log: CommandLog) -> Done {

@@ -2,7 +2,7 @@
 
 #![forbid(unsafe_code)]
 
-use super::command;
+use super::{all, command};
 use crate::command::forwarding::{Combine, ProxyRoute, RelayRoute};
 use crate::command::policy::{RequestPolicy, ResponsePolicy};
 use crate::command::server::acl_file;
@@ -66,7 +66,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .tips(ALL_NODES)
         .doc("6.0.0", "O(N) in the number of users", "Writes all users to the `aclfile` of `corelane redis-server`."),
     command("acl|setuser", -3, "<username> [ <rule> ... ]", acl::setuser)
-        .is(Group::Server, ADMIN, KeySpec::NONE)
+        .is(Group::Server, &[all(ADMIN), Flags::KEEPS_ARGS], KeySpec::NONE)
         .forward(ProxyRoute::All(Combine::First), RelayRoute::Opaque)
         .request_policy(RequestPolicy::AllShards(ResponsePolicy::Catalog))
         .tips(ALL_NODES)

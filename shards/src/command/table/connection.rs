@@ -79,17 +79,17 @@ pub(super) const ALL: &[CommandSpec] = &[
         .forward(ProxyRoute::Unsupported, RelayRoute::Opaque)
         .doc("3.2.0", "O(1)", "Switches the replies to the connection on or off."),
     command("client|setinfo", 4, "( LIB-NAME <libname> | LIB-VER <libver> )", client::setinfo)
-        .is(Group::Connection, &[Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::ALLOW_BUSY], KeySpec::NONE)
+        .is(Group::Connection, &[Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::ALLOW_BUSY, Flags::KEEPS_ARGS], KeySpec::NONE)
         .forward(ProxyRoute::Connection, RelayRoute::Primary)
         .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
         .doc("7.2.0", "O(1)", "Stores the name or version of the client library."),
     command("client|setname", 3, "<connection-name>", client::setname)
-        .is(Group::Connection, &[Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::ALLOW_BUSY], KeySpec::NONE)
+        .is(Group::Connection, &[Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::ALLOW_BUSY, Flags::KEEPS_ARGS], KeySpec::NONE)
         .forward(ProxyRoute::Connection, RelayRoute::Primary)
         .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
         .doc("2.6.9", "O(1)", "Names the connection."),
     command("client|tracking", -3, "( ON | OFF ) [ REDIRECT <client-id> ] [ PREFIX <prefix> ] [ BCAST ] [ OPTIN ] [ OPTOUT ] [ NOLOOP ]", tracking::tracking)
-        .is(Group::Connection, &[Flags::NOSCRIPT, Flags::LOADING, Flags::STALE], KeySpec::NONE)
+        .is(Group::Connection, &[Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::KEEPS_ARGS], KeySpec::NONE)
         .forward(ProxyRoute::Unsupported, RelayRoute::Opaque)
         .request_policy(RequestPolicy::Subscribe)
         .doc("6.0.0", "O(1)", "Switches invalidations for a client-side cache on or off."),
@@ -111,7 +111,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .forward(ProxyRoute::Connection, RelayRoute::Primary)
         .doc("1.0.0", "O(1)", "Returns the message."),
     command("hello", -1, "[ <protover> [ AUTH <username> <password> ] [ SETNAME <clientname> ] ]", handshake::hello)
-        .is(Group::Connection, &[Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::FAST, Flags::NO_AUTH, Flags::ALLOW_BUSY], KeySpec::NONE)
+        .is(Group::Connection, &[Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::FAST, Flags::NO_AUTH, Flags::ALLOW_BUSY, Flags::KEEPS_ARGS], KeySpec::NONE)
         .forward(ProxyRoute::Connection, RelayRoute::Opaque)
         .doc("6.0.0", "O(1)", "Selects the protocol version and returns information about the \
             server."),

@@ -12,7 +12,7 @@ use crate::command::spec::{CommandSpec, Flags, Group, KeySpec};
 #[rustfmt::skip]
 pub(super) const ALL: &[CommandSpec] = &[
     command("psubscribe", -2, "<pattern> ...", pubsub::subscribe)
-        .is(Group::PubSub, &[Flags::PUBSUB, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE], KeySpec::NONE)
+        .is(Group::PubSub, &[Flags::PUBSUB, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::KEEPS_ARGS], KeySpec::NONE)
         .request_policy(RequestPolicy::Subscribe)
         .doc("2.0.0", "O(N) in the number of patterns", "Subscribes to all channels that match \
             the patterns."),
@@ -67,12 +67,12 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("7.0.0", "O(N) in the number of subscribers", "Publishes a message on a sharded \
             channel and returns the number of receivers."),
     command("ssubscribe", -2, "<shardchannel> ...", pubsub::subscribe)
-        .is(Group::PubSub, &[Flags::PUBSUB, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE], KeySpec::ALL)
+        .is(Group::PubSub, &[Flags::PUBSUB, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::KEEPS_ARGS], KeySpec::ALL)
         .request_policy(RequestPolicy::Subscribe)
         .key_access(&["not_key"])
         .doc("7.0.0", "O(N) in the number of channels", "Subscribes to sharded channels."),
     command("subscribe", -2, "<channel> ...", pubsub::subscribe)
-        .is(Group::PubSub, &[Flags::PUBSUB, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE], KeySpec::NONE)
+        .is(Group::PubSub, &[Flags::PUBSUB, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::KEEPS_ARGS], KeySpec::NONE)
         .request_policy(RequestPolicy::Subscribe)
         .doc("2.0.0", "O(N) in the number of channels", "Subscribes to channels."),
     command("sunsubscribe", -1, "[ <shardchannel> ... ]", pubsub::unsubscribe)

@@ -24,7 +24,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .is(Group::Transactions, &[Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::FAST, Flags::ALLOW_BUSY], KeySpec::NONE)
         .doc("2.2.0", "O(N) in the number of watched keys", "Stops watching all keys."),
     command("watch", -2, "<key> ...", transaction::watch)
-        .is(Group::Transactions, &[Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::FAST, Flags::NO_MULTI, Flags::ALLOW_BUSY], KeySpec::ALL)
+        .is(Group::Transactions, &[Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::FAST, Flags::NO_MULTI, Flags::ALLOW_BUSY, Flags::KEEPS_ARGS], KeySpec::ALL)
         .request_policy(RequestPolicy::Watch)
         .key_access(&["RO"])
         .doc("2.2.0", "O(N) in the number of keys", "Watches keys. The next transaction fails if \

@@ -181,7 +181,10 @@ fn a_request_can_be_discarded_after_any_of_its_bytes() {
         for len in cut..request.len() {
             assert_eq!(advance(&mut parser, len), Ok(Step::More));
         }
-        assert_eq!(advance(&mut parser, input.len()), Ok(Step::discarded(request.len())));
+        assert_eq!(
+            advance(&mut parser, input.len()),
+            Ok(Step::discarded(DISCARDED_REQUEST, request.len()))
+        );
         assert_eq!(advance(&mut parser, input.len()), Ok(Step::Request { end: input.len() }));
     }
 }

@@ -2,8 +2,10 @@
 
 #![forbid(unsafe_code)]
 
+use driver::conn::NEW_BUFFER_BYTES;
 use driver::{ConnKey, Driver};
 use replication::millis;
+use shards::room::{self, Need};
 use shards::time::Nanos;
 
 use super::node_usage::OtherShards;
@@ -15,6 +17,8 @@ use crate::shard::Context;
 
 /// Minimum interval between two counts of all clients.
 const RECOUNT_INTERVAL: Nanos = millis(2);
+/// Number of buffers that a shard keeps for reuse even without room.
+const MIN_POOLED_BUFFERS: usize = 16;
 
 /// The node's current budget in bytes; 0 is no limit.
 #[inline(always)]
@@ -62,12 +66,23 @@ impl RespServer {
             self.change_client_budget(cx, limit);
         }
 
+        if self.pool.len() > MIN_POOLED_BUFFERS && cx.shard.memory_ceiling > 0 {
+            self.shrink_pool_if_short();
+        }
+
         self.client_budget.unstored = unstored_bytes(cx);
         if self.is_near_client_budget(cx) {
             self.reduce_client_memory(cx);
         }
 
         self.client_budget.publish(&cx.node[usize::from(cx.shard.id.0)].client_memory);
+    }
+
+    /// Frees the buffers that a burst has left behind, which count for no client.
+    fn shrink_pool_if_short(&mut self) {
+        if room::current().is_some_and(|room| room.above(Need::Buffer) < 0) {
+            self.pool.shrink(MIN_POOLED_BUFFERS * NEW_BUFFER_BYTES);
+        }
     }
 
     #[inline]

@@ -2,6 +2,8 @@
 
 #![forbid(unsafe_code)]
 
+use std::cmp::Reverse;
+
 use driver::{ConnKey, Driver};
 use replication::millis;
 use shards::room::{self, Need};
@@ -10,7 +12,7 @@ use shards::time::Nanos;
 use super::charge::Charge;
 use super::enforce::unstored_bytes;
 use super::node_usage::OtherShards;
-use super::{DELIVERY_POLL_DELAY, MAX_PUBLISHER_WAIT, READ_TIME};
+use super::{DELIVERY_POLL_DELAY, MAX_PUBLISHER_WAIT, MIN_EVICTED_BYTES, READ_TIME};
 use crate::resp_server::RespServer;
 use crate::resp_server::budget_hold::Hold;
 use crate::resp_server::conn::Reason;
@@ -37,18 +39,22 @@ impl RespServer {
         }
 
         let clients = self.conns.iter().map(|conn| (conn.key, Charge::of(conn)));
+        let mut candidates = self.client_budget.recount(clients);
+        if !self.exceeds_client_setting(cx) {
+            self.spare_kept_state(&mut candidates);
+        }
 
-        for (key, bytes) in self.client_budget.recount(clients) {
+        for (key, bytes) in candidates {
             self.client_budget.largest = bytes;
             if !self.client_budget.must_evict(OtherShards::read(cx))
-                || self.may_still_read(cx, key, hold)
+                || self.may_still_read(cx, key, bytes, hold)
             {
                 return;
             }
 
             if self.client_budget.release_proxied(key) {
                 self.client_budget.proxied.evicted.push(key);
-            } else if self.holds_only_requests(cx, key) {
+            } else if self.holds_only_requests(cx, key, bytes) {
                 // Requests ask for room as they grow, and give way only to writes.
                 if room::has(Need::Write, 0) {
                     continue;
@@ -65,17 +71,36 @@ impl RespServer {
         self.client_budget.largest = 0;
     }
 
-    /// Whether only the node's memory is short, and the client `key` mostly holds an incomplete request
-    /// or transaction.
-    fn holds_only_requests<D: Driver>(&self, cx: &Context<'_, D>, key: ConnKey) -> bool {
+    /// Whether the clients exceed `maxmemory-clients`. Otherwise only the node's memory is short.
+    fn exceeds_client_setting<D: Driver>(&self, cx: &Context<'_, D>) -> bool {
         let budget = &self.client_budget;
-        let usage = budget.usage(OtherShards::read(cx));
+
+        budget.exceeds_setting(budget.usage(OtherShards::read(cx)))
+    }
+
+    /// Counts the `candidates` without their watches, subscriptions and names, which have asked for room.
+    fn spare_kept_state(&self, candidates: &mut Vec<(ConnKey, usize)>) {
+        candidates.retain_mut(|(key, bytes)| {
+            *bytes -= self.conns.peek(*key).map_or(0, |conn| conn.session.kept_memory());
+            *bytes >= MIN_EVICTED_BYTES
+        });
+        candidates.sort_by_key(|(_, bytes)| Reverse(*bytes));
+    }
+
+    /// Whether only the node's memory is short, and the `bytes` of the client `key` are mostly an
+    /// incomplete request or transaction.
+    fn holds_only_requests<D: Driver>(
+        &self,
+        cx: &Context<'_, D>,
+        key: ConnKey,
+        bytes: usize,
+    ) -> bool {
         let Some(conn) = self.conns.peek(key).filter(|conn| conn.is_open()) else { return false };
 
         let queued = conn.session.transaction.as_ref().map_or(0, |it| it.bytes);
-        !budget.exceeds_setting(usage)
+        !self.exceeds_client_setting(cx)
             && !conn.session.protocol.is_memcached()
-            && conn.input.held() + queued > Charge::of(conn).bytes / 2
+            && conn.input.held() + queued > bytes / 2
     }
 
     /// Frees the incomplete request and the transaction of the client `key`, which both fail.
@@ -92,8 +117,14 @@ impl RespServer {
         self.client_budget.update(conn);
     }
 
-    /// Whether the largest client gets more time to shrink by reading its replies.
-    fn may_still_read<D: Driver>(&mut self, cx: &Context<'_, D>, key: ConnKey, hold: Hold) -> bool {
+    /// Whether the largest client, which has `bytes`, gets more time to shrink by reading its replies.
+    fn may_still_read<D: Driver>(
+        &mut self,
+        cx: &Context<'_, D>,
+        key: ConnKey,
+        bytes: usize,
+        hold: Hold,
+    ) -> bool {
         let now = cx.now.mono;
         let is_flooded = cx.node[usize::from(cx.shard.id.0)].slow_topics.is_bypassed()
             && self.client_budget.is_far_exceeded(OtherShards::read(cx));
@@ -118,7 +149,7 @@ impl RespServer {
         }
 
         // Reading does not free requests, transactions or subscriptions.
-        if conn.pending_output() < Charge::of(conn).bytes / 2 {
+        if conn.pending_output() < bytes / 2 {
             return false;
         }
 

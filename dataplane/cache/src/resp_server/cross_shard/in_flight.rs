@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use driver::{ConnKey, Wait};
 use shards::command::{BUSY, FUNCTION_BUSY};
-use shards::command::{CommandSpec, OperationTap, OperationTimer, OwnedArgs, RequestPolicy, Shard};
+use shards::command::{CommandSpec, OperationTap, OperationTimer, RequestPolicy, Shard};
 use shards::ids::{ClientId, DbId, ShardId, SlotId};
 use shards::multi_shard::{
     Group, MultiShardOp, Participant, ReservationId, RunningTask, ShardTask, Step, TaskReply,
@@ -18,7 +18,6 @@ use shards::reply::Reply;
 use shards::reply_transit::STEP_BYTES;
 use shards::session::Session;
 use shards::time::{Nanos, Now};
-use store::KeyHash;
 use store::fault;
 use store::lock_table::{LockRequest, OpId};
 use store::stats::ShardStats;
@@ -30,7 +29,6 @@ use super::long_scripts::OwnScripts;
 use super::outgoing::Outgoing;
 use crate::resp_server;
 use crate::resp_server::blocking::blocked_across::WaitAcross;
-use crate::resp_server::execute::batch::Fault;
 use crate::resp_server::replica::queue::ReadQueues;
 use crate::shard::links::Mesh;
 use crate::shard::message::{CommandBatch, Message};
@@ -449,12 +447,6 @@ impl InFlight {
     pub(in crate::resp_server) fn completed(&mut self) {
         self.count -= 1;
     }
-}
-
-/// A request that waits for earlier requests of its connection.
-pub(in crate::resp_server) enum QueuedRequest {
-    Request { spec: Option<&'static CommandSpec>, args: OwnedArgs, first: Option<KeyHash> },
-    Fault(Fault),
 }
 
 #[cfg(test)]

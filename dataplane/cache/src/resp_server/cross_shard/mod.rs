@@ -9,6 +9,7 @@ pub(super) mod multi_shard;
 pub(super) mod outgoing;
 pub(super) mod pipeline_window;
 pub(super) mod pipelines;
+pub(super) mod queued;
 pub(super) mod remote;
 pub(super) mod route;
 mod subscriptions;

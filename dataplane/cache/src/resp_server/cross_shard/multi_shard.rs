@@ -391,7 +391,7 @@ impl RespServer {
                     command.client_at = None;
                     if let Some(conn) = self.conns.get(key_of(connection)) {
                         (command.peer, command.name) =
-                            (conn.session.peer, conn.session.labels().name.as_slice().into());
+                            (conn.session.peer, conn.session.labels().logged_name());
                     }
                 } else {
                     to = shard;

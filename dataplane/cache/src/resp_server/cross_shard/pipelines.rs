@@ -19,7 +19,8 @@ use shards::session::{ServerMode, Session};
 use shards::time::Now;
 use store::fault;
 
-use super::in_flight::{CrossShard, QueuedRequest};
+use super::in_flight::CrossShard;
+use super::queued::QueuedRequest;
 use super::route::{Request, is_write, note_command, takes_no_reply};
 use crate::resp_server::RespServer;
 use crate::resp_server::conn::{Conn, Gate};

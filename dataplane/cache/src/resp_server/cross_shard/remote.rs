@@ -8,14 +8,15 @@
 
 use driver::{ConnKey, Driver};
 use shards::command::{
-    Args, CommandSpec, ConnStats, Flags, Flow, RequestPolicy, Shard, dispatch, each_slot,
-    execute_read, is_one_step_script, learn_script, needs_whole_shard, resolve,
+    Args, CommandError, CommandSpec, ConnStats, Flags, Flow, RequestPolicy, Shard, dispatch,
+    each_slot, execute_read, is_one_step_script, learn_script, needs_whole_shard, resolve,
 };
 use shards::effects::Unsubscribed;
 use shards::ids::{ClientId, ShardId};
 use shards::multi_shard::{Participant, WaitTime};
 use shards::reply::Reply;
 use shards::reply_transit::{STEP_BYTES, TransitCharge};
+use shards::room;
 use shards::session::Session;
 use store::fault;
 use store::lock_table::OpId;
@@ -27,6 +28,7 @@ use super::lock_queue::{Grant, RemoteConn, WaitingCommand};
 use crate::resp_server::blocking::reservations::Holder;
 use crate::resp_server::conn::Reason;
 use crate::resp_server::execute::batch::{BatchEntry, Source};
+use crate::resp_server::input::copies::has_room_for_copies;
 use crate::resp_server::output::export::send_dump_chunk;
 use crate::resp_server::output::pubsub::number_of;
 use crate::resp_server::replica::queue::QueuedRead;
@@ -175,6 +177,13 @@ impl RespServer {
             if needs_all_slots && !busy.is_empty() || waits && is_busy {
                 reply.error(busy_error(busy).as_bytes());
                 cx.shard.stats.refused_busy.add(1);
+                return batch.ends.push(ReplyEnd { end: reply.bytes.len(), late: false });
+            }
+            let may_refuse = bytes.len() >= room::STEP_BYTES && !head.protocol.is_memcached();
+            if waits && may_refuse && !has_room_for_copies(Some(head.spec), &args) {
+                reply.protocol = head.protocol;
+                reply.error(CommandError::NO_ROOM.as_bytes());
+                cx.shard.stats.refused_client_memory.add(1);
                 return batch.ends.push(ReplyEnd { end: reply.bytes.len(), late: false });
             }
             if waits {

@@ -17,7 +17,7 @@ use shards::command::{
 use shards::ids::{DbId, ShardId};
 use shards::multi_shard::{Destination, MultiShardOp, OpStart, ScriptContext, Step};
 use shards::reply_queue::Seq;
-use shards::room::Reservation;
+use shards::room::{self, Reservation};
 use shards::session::{ReplyMode, Session};
 use shards::time::Now;
 use store::KeyHash;
@@ -25,9 +25,10 @@ use store::fault;
 use store::lock_table::LockRequest;
 use store::pace;
 
-use super::in_flight::{CrossShard, QueuedRequest, StartedOperation, busy_error};
+use super::in_flight::{CrossShard, StartedOperation, busy_error};
 use super::lock_queue::{RemoteConn, WaitingCommand};
 use super::pipelines::{Lookahead, Pipeline, look_ahead, may_join_group};
+use super::queued::QueuedRequest;
 use super::subscriptions::merge_subscriptions;
 use crate::resp_server::RespServer;
 use crate::resp_server::blocking::blocked_across::WaitAcross;
@@ -73,7 +74,7 @@ pub(in crate::resp_server) struct Request<'a> {
 
 impl Request<'_> {
     fn queued(&self) -> QueuedRequest {
-        QueuedRequest::Request { spec: self.spec, args: self.args.to_owned(), first: self.first }
+        QueuedRequest::new(self.spec, self.args.to_owned(), self.first)
     }
 }
 
@@ -235,9 +236,8 @@ impl RespServer {
                 }
             }
             looked_at -= 1;
-            if !self.may_hold(cx.shard, &conn) {
-                merge_subscriptions(cx.shard, &mut conn);
-            }
+            let is_merged =
+                !self.may_hold(cx.shard, &conn) && merge_subscriptions(cx.shard, &mut conn);
             let Some(next) = conn.queued.pop_front() else {
                 if matches!(conn.gate, Gate::AfterRemote) {
                     conn.gate = Gate::Open;
@@ -254,12 +254,20 @@ impl RespServer {
                     conn.queued.push_front(QueuedRequest::Fault(fault));
                     break;
                 }
+                QueuedRequest::Long(request) => {
+                    conn.queued.push_front(request.admit(conn.session.protocol));
+                    continue;
+                }
                 QueuedRequest::Request { spec, args, first } => {
                     let request = Request { spec, args: args.as_args(), first };
                     let own = own_traffic(spec, &conn, cx.driver);
-                    let routed = self.execute_request(cx.for_request(), &mut conn, &request, own);
+                    let mut execute =
+                        || self.execute_request(cx.for_request(), &mut conn, &request, own);
+
+                    // A merged request has asked for room, since one error could not answer all its parts.
+                    let routed = if is_merged { room::unlimited(execute) } else { execute() };
                     if let Routed::Queued = routed {
-                        conn.queued.push_front(QueuedRequest::Request { spec, args, first });
+                        conn.queued.push_front(QueuedRequest::new(spec, args, first));
                         break;
                     }
                     let before = std::mem::replace(&mut conn.gate, Gate::Open);
@@ -627,7 +635,7 @@ impl<D: Driver> RequestContext<'_, D> {
             match command::reserve_for_operation(self.shard, &self.conn.session, spec, args) {
                 Ok(reserved) => reservation = reserved,
                 Err(error) if is_exec => refused = Some(Some(error)),
-                Err(error) => return self.refuse_operation(&error, silent),
+                Err(error) => return self.refuse_operation(spec, &error, silent),
             }
         }
         if !matches!(refused, Some(Some(_)))
@@ -693,9 +701,15 @@ impl<D: Driver> RequestContext<'_, D> {
     }
 
     #[cold]
-    fn refuse_operation(&mut self, error: &CommandError, is_silent: bool) -> Routed {
+    fn refuse_operation(
+        &mut self,
+        spec: &CommandSpec,
+        error: &CommandError,
+        is_silent: bool,
+    ) -> Routed {
         let text = error.text();
 
+        self.conn.session.note_refusal(spec);
         self.shard.stats.count_error(&text);
         if !is_silent {
             self.conn.reply.error(text.as_bytes());
@@ -706,7 +720,7 @@ impl<D: Driver> RequestContext<'_, D> {
     /// Checks whether the shard may run a command now. If not, the client gets the error.
     fn admit_command(&mut self, spec: &'static CommandSpec, args: &Args<'_>, silent: bool) -> bool {
         let (mark, called) = (self.conn.reply.mark(), command::resolve(spec, args));
-        let (session, reply) = (&self.conn.session, &mut self.conn.reply);
+        let (session, reply) = (&mut self.conn.session, &mut self.conn.reply);
         let is_admitted = command::admit(self.shard, session, (called, args), self.now, reply);
         if !is_admitted && silent {
             self.conn.reply.rewind(mark);

@@ -8,26 +8,30 @@
 
 use shards::command::{
     Admission, CommandSpec, CommandTarget, OwnedArgs, RequestPolicy, Shard, admission,
-    command_target,
+    command_target, kept_bytes,
 };
+use shards::room::{self, Need};
 use shards::session::{ReplyMode, ServerMode, Session};
 
-use super::in_flight::QueuedRequest;
+use super::pipelines::queued;
+use super::queued::QueuedRequest;
 use crate::resp_server::conn::Conn;
 use crate::resp_server::execute::batch::BATCH_MAX;
 
 /// Merges the leading queued requests of a connection that call the same command for subscriptions.
 /// Nothing may hold the first request back, since the merged one would get a single error later.
+/// Returns whether it has merged any.
 #[inline]
-pub(super) fn merge_subscriptions(shard: &Shard, conn: &mut Conn) {
+pub(super) fn merge_subscriptions(shard: &Shard, conn: &mut Conn) -> bool {
     if let Some(QueuedRequest::Request { spec: Some(spec), .. }) = conn.queued.front()
         && spec.request_policy == RequestPolicy::Subscribe
     {
-        merge(shard, conn, spec);
+        return merge(shard, conn, spec);
     }
+    false
 }
 
-fn merge(shard: &Shard, conn: &mut Conn, spec: &'static CommandSpec) {
+fn merge(shard: &Shard, conn: &mut Conn, spec: &'static CommandSpec) -> bool {
     let is_observed = shard.observers.has_monitors() || shard.taps.is_active();
     // In a cluster, the sharded channels of one request must share a slot.
     let checks_slots = spec.keys.first != 0
@@ -37,13 +41,19 @@ fn merge(shard: &Shard, conn: &mut Conn, spec: &'static CommandSpec) {
         || conn.session.replies != ReplyMode::On
         || !conn.in_flight.is_empty()
     {
-        return;
+        return false;
     }
 
     let is_mergeable = |request: &&QueuedRequest| is_mergeable(shard, &conn.session, spec, request);
     let count = conn.queued.iter().take(BATCH_MAX).take_while(is_mergeable).count();
     if count < 2 {
-        return;
+        return false;
+    }
+
+    let requests = conn.queued.iter().take(count).filter_map(queued);
+    let bytes = requests.map(|request| kept_bytes(shard, spec, &request.args));
+    if shard.memory_ceiling > 0 && !room::has(Need::Buffer, bytes.sum()) {
+        return false;
     }
 
     let mut merged = OwnedArgs::of(&[spec.name.as_bytes()]);
@@ -60,6 +70,7 @@ fn merge(shard: &Shard, conn: &mut Conn, spec: &'static CommandSpec) {
         shard.stats.commands.add(1);
         shard.stats.count_call_elsewhere(spec);
     }
+    true
 }
 
 /// Whether `request` is a permitted call of `command` with at least one channel.

@@ -36,6 +36,8 @@ pub(in crate::resp_server) struct Input {
     pub(in crate::resp_server) path: ReceivePath,
     /// Whether the connection receives one buffer per event loop iteration, to bound its backlog.
     pub(in crate::resp_server) is_throttled: bool,
+    /// The command of the request that is being discarded, if it is known.
+    pub(in crate::resp_server) discarded: Option<&'static CommandSpec>,
 }
 
 /// A large bulk string that is being received.
@@ -175,11 +177,11 @@ impl Input {
         self.parser.position().saturating_sub(start) + self.parser.expected_len() + blobs
     }
 
-    /// The command of the incomplete request.
-    fn command(&self) -> Option<&'static CommandSpec> {
+    /// The command of the incomplete request, which is being parsed from `bytes`.
+    pub(in crate::resp_server) fn command(&self, bytes: &[u8]) -> Option<&'static CommandSpec> {
         let name = self.spans.first().filter(|name| **name != Span::ELSEWHERE)?;
 
-        lookup(self.unread.get(name.start as usize..)?.get(..name.len as usize)?)
+        lookup(bytes.get(name.start as usize..)?.get(..name.len as usize)?)
     }
 
     /// Appends the completed large bulk string to the current request's arguments.
@@ -201,7 +203,7 @@ impl Input {
             // The spans of short arguments take more than their text.
             None => {
                 let bytes = 3 * len + store::pace::growth_copy(&self.unread, len);
-                room::take(bytes) || with_room_of(self.command(), || room::take(bytes))
+                room::take(bytes) || with_room_of(self.command(&self.unread), || room::take(bytes))
             }
         }
     }
@@ -214,6 +216,7 @@ impl Input {
             return false;
         }
 
+        self.discarded = self.command(&self.unread);
         self.large = None;
         self.spans = Vec::new();
         self.blobs = Vec::new();

@@ -4,14 +4,12 @@
 
 use driver::ConnKey;
 use driver::conn::Pool;
-use shards::command::{
-    Args, CommandSpec, Flags, Group, Shard, Span, incidental_copy_bytes, large_request,
-    with_room_of,
-};
+use shards::command::{Args, CommandSpec, Flags, Group, Shard, Span, large_request};
 use shards::room;
 use shards::settings::Settings;
 use store::{BlobSource, EntryHint, KeyHash};
 
+use super::copies::{MANY_ARGS, has_room_for_copies, stand_in_for};
 use super::input_buffer::{Input, Large};
 use crate::resp::{ParserLimits, Step};
 use crate::resp_server::conn::{Conn, Gate, Reason};
@@ -141,17 +139,23 @@ impl RequestParser<'_> {
 
         let start = conn.consumed;
         let is_long = |input: &Input, end: usize| {
-            !input.blobs.is_empty() || end.saturating_sub(start) >= room::STEP_BYTES
+            !input.blobs.is_empty()
+                || input.spans.len() >= MANY_ARGS
+                || end.saturating_sub(start) >= room::STEP_BYTES
         };
 
         let step = match input.parser.any_request(bytes, limits, &mut input.spans) {
             Ok(Step::Request { end })
-                if !has_room_for_names(bytes, &input.spans)
-                    || is_long(input, end) && !self.has_room_for_copies(bytes, input) =>
+                if is_long(input, end) && !self.has_room_for_copies(bytes, input) =>
             {
+                let stand_in = stand_in_for(input.command(bytes));
+
                 input.spans = Vec::new();
                 input.blobs = Vec::new();
-                Ok(Step::discarded(end))
+                Ok(Step::discarded(stand_in, end))
+            }
+            Ok(Step::Unquoted { end, .. }) if input.discarded.is_some() => {
+                Ok(Step::discarded(stand_in_for(input.discarded.take()), end))
             }
             step => step,
         };
@@ -179,26 +183,20 @@ impl RequestParser<'_> {
                 // A longer request asks as its bytes arrive.
                 let kept = bytes.len() - start;
                 let has_room = kept >= room::STEP_BYTES || room::with_reserve(|| room::take(kept));
-                return !has_room && self.batch.discard_request(conn);
+                return !has_room && discard(conn, bytes, |conn| self.batch.discard_request(conn));
             }
             Err(fault) => self.batch.put_fault(conn, Fault::Protocol(fault), origin),
         }
         true
     }
 
-    /// Whether the node has room for the copies of the long request in `input`. Its short arguments are
-    /// copied if it waits, or runs on another shard.
+    /// Whether the node has room for the copies of the long request in `input`.
     #[cold]
     fn has_room_for_copies(&mut self, bytes: &[u8], input: &Input) -> bool {
         let name = input.spans.first().filter(|name| **name != Span::ELSEWHERE);
         let spec = name.and_then(|name| self.batch.last_command.find(bytes, *name));
 
-        let args = Args::new(bytes, &input.spans, &input.blobs);
-        let short_bytes: usize =
-            input.spans.iter().map(|it| size_of::<Span>() + it.len as usize).sum();
-
-        let copied = short_bytes + spec.map_or(0, |spec| incidental_copy_bytes(spec, &args));
-        copied < room::STEP_BYTES || with_room_of(spec, || room::take(copied))
+        has_room_for_copies(spec, &Args::new(bytes, &input.spans, &input.blobs))
     }
 
     /// Adds a parsed request to the batch. Its arguments are the batch's spans from `first_span`
@@ -299,7 +297,7 @@ impl RequestParser<'_> {
         }
         if !room::take(len) {
             self.batch.refused_bytes = self.batch.refused_bytes.max(conn.input.held() + len);
-            return conn.input.discard_request();
+            return discard(conn, bytes, |conn| conn.input.discard_request());
         }
         let Some(mut large) = Large::new(len, self.blobs) else {
             let origin = self.batch.origin(conn.key, source);
@@ -325,21 +323,17 @@ impl RequestParser<'_> {
     }
 }
 
-/// Whether the node has room for the channels or keys that a request adds to its client's state.
-#[inline]
-fn has_room_for_names(bytes: &[u8], args: &[Span]) -> bool {
-    const COMMANDS: [&[u8]; 4] = [b"subscribe", b"psubscribe", b"ssubscribe", b"watch"];
-    /// The memory of a name in the tables and in the reply, besides the copies of its text.
-    const NAME_BYTES: usize = 256;
+/// Discards the incomplete request with `attempt`, and notes its command. The input cannot find that
+/// itself while the parser holds `bytes`.
+#[cold]
+fn discard(conn: &mut Conn, bytes: &[u8], attempt: impl FnOnce(&mut Conn) -> bool) -> bool {
+    let command = conn.input.command(bytes);
 
-    if args.len() < room::STEP_BYTES / NAME_BYTES || args[0] == Span::ELSEWHERE {
-        return true;
+    let is_discarded = attempt(conn);
+    if is_discarded {
+        conn.input.discarded = command;
     }
-
-    let command = &bytes[args[0].start as usize..][..args[0].len as usize];
-    let names = args.iter().filter(|span| **span != Span::ELSEWHERE);
-    !COMMANDS.iter().any(|name| name.eq_ignore_ascii_case(command))
-        || room::take(names.map(|span| NAME_BYTES + 3 * span.len as usize).sum())
+    is_discarded
 }
 
 /// Whether a command may change keys, and so write to the write-ahead log. Rate limit commands do

@@ -16,8 +16,9 @@ use store::notify::EventClass;
 
 use crate::resp_server::RespServer;
 use crate::resp_server::conn::{Conn, Gate};
-use crate::resp_server::cross_shard::in_flight::{CrossShard, QueuedRequest};
+use crate::resp_server::cross_shard::in_flight::CrossShard;
 use crate::resp_server::cross_shard::pipelines::queued;
+use crate::resp_server::cross_shard::queued::QueuedRequest;
 use crate::resp_server::cross_shard::route::Request;
 use crate::resp_server::execute::batch::{BATCH_MAX, Batch, BatchEntry};
 use crate::shard::{CacheHandle, Context};

@@ -1,0 +1,58 @@
+//! Lets an operator connect although other connections have used up the node's memory.
+//!
+//! A client that connects without room is a *guest*. Each shard serves a few, and the one that has been
+//! silent longest makes way for the next. Clients that have connected with room are never affected.
+
+#![forbid(unsafe_code)]
+
+use driver::{ConnKey, Driver, Owner};
+use shards::room::{self, Need};
+
+use super::RespServer;
+use super::conn::{Conn, Reason};
+use crate::shard::Context;
+
+/// Maximum number of guests on a shard.
+const MAX_GUESTS: usize = 32;
+/// The memory of a short request and its reply.
+const REQUEST_BYTES: usize = 2 << 10;
+
+/// Whether the reserve has room for a short request from each Redis client. They can delete keys, so a
+/// few always fit.
+pub(crate) fn has_room_for_clients<D>(cx: &Context<'_, D>) -> bool {
+    let clients = cx.node[0].clients.of(Owner::Resp).len() as usize;
+
+    clients <= MAX_GUESTS
+        || room::with_reserve(|| room::left(Need::Relay)) > clients * REQUEST_BYTES
+}
+
+impl RespServer {
+    /// Frees a place for a new guest. Returns `false` if all guests wait for replies.
+    #[cold]
+    pub(super) fn make_way_for_guest<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> bool {
+        self.run_batch(cx);
+        self.guests.retain(|key| self.conns.peek(*key).is_some_and(|conn| conn.drain.is_none()));
+        if self.guests.len() < MAX_GUESTS {
+            return true;
+        }
+
+        let guests = self.guests.iter().filter_map(|key| self.conns.peek(*key));
+        let silent = guests.filter(|conn| !conn.is_in_doubt() && conn.send.in_flight() == 0);
+        let Some(conn) = silent.min_by_key(|conn| conn.session.last_seen.mono) else {
+            return false;
+        };
+
+        self.stats.refused_clients.add(1);
+        self.end_guest(cx, conn.key);
+        true
+    }
+
+    fn end_guest<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        // Another shard may just have popped an element for it.
+        if self.conns.peek(key).is_some_and(Conn::is_blocked_on_key) {
+            self.drain_client(cx, key, Reason::Memory);
+        } else {
+            self.close(cx, key, Reason::Memory);
+        }
+    }
+}

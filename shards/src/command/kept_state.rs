@@ -1,0 +1,79 @@
+//! How commands with [`Flags::KEEPS_ARGS`](super::Flags::KEEPS_ARGS) ask for the state that they keep outside the keys: watches,
+//! subscriptions, tracking prefixes, the names of clients, and ACL users.
+//!
+//! The client's shard asks for all shards before the command starts, so it runs on all or on none. The
+//! users of a journal, a snapshot or another node never pass here.
+
+#![forbid(unsafe_code)]
+
+use base::room::{self, Need, STEP_BYTES};
+use store::Section;
+
+use super::{Args, CommandSpec, Shard};
+use crate::session::Session;
+
+/// The name of the command that stands in for a WATCH which was discarded for lack of memory, like
+/// [`DISCARDED_REQUEST`](super::DISCARDED_REQUEST).
+pub const DISCARDED_WATCH: &[u8] = b"(WATCH discarded for lack of memory)";
+
+/// The memory of a name in one table, besides its text.
+const ENTRY_BYTES: usize = 192;
+/// A client with less state may use the reserve, so that ordinary clients work on a full node.
+const SMALL_SESSION_BYTES: usize = 4 << 10;
+/// A name of a client up to this length needs no room. Libraries set it while they connect.
+const SHORT_LABEL_BYTES: usize = 256;
+
+/// The estimated memory that a command keeps on all shards together.
+pub fn kept_bytes(shard: &Shard, spec: &CommandSpec, args: &Args<'_>) -> usize {
+    let shards = usize::from(shard.partition.shards());
+    let entries = |first| args.from(first).map(|name| ENTRY_BYTES + name.len()).sum::<usize>();
+
+    match spec.name {
+        "acl|setuser" => {
+            let stored = shard.store.catalog.get(Section::User, args.at(2));
+            if stored.is_some() && args.from(3).all(revokes) {
+                return 0;
+            }
+
+            // Each shard parses the whole user again, and holds its text, too.
+            shards * (2 * entries(0) + 8 * stored.map_or(0, <[u8]>::len))
+        }
+        "hello" | "client|setname" | "client|setinfo" => {
+            args.from(1).map(<[u8]>::len).filter(|len| *len > SHORT_LABEL_BYTES).sum()
+        }
+        "client|tracking" => 2 * entries(3),
+        "watch" => 3 * entries(1),
+        // The session and the reply have each name, and any shard may.
+        _ => (2 + shards) * entries(1),
+    }
+}
+
+/// Whether a rule of ACL SETUSER only takes rights away, which must work on a full node.
+fn revokes(rule: &[u8]) -> bool {
+    const WORDS: [&[u8]; 6] =
+        [b"off", b"nocommands", b"reset", b"resetpass", b"resetkeys", b"resetchannels"];
+
+    matches!(rule.first(), Some(b'<' | b'!' | b'-'))
+        || WORDS.iter().any(|word| word.eq_ignore_ascii_case(rule))
+}
+
+/// Whether the node has room for `bytes` more that the command `spec` of this client keeps.
+pub(super) fn has_room_to_keep(session: &Session, spec: &CommandSpec, bytes: usize) -> bool {
+    let is_small = bytes < STEP_BYTES && session.memory() < SMALL_SESSION_BYTES;
+
+    if bytes == 0 {
+        true
+    } else if is_small && !spec.changes_catalog() {
+        room::with_reserve(|| room::take(bytes))
+    } else {
+        room::has(Need::Buffer, bytes)
+    }
+}
+
+impl Session {
+    /// Notes that the node has had no room for a command. After a WATCH, the next transaction fails
+    /// instead of running unguarded.
+    pub fn note_refusal(&mut self, spec: &CommandSpec) {
+        self.has_refused_watch |= spec.name == "watch";
+    }
+}
