@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 use std::io::Write;
 
+use base::room::{self, Need};
 use store::{ChangeKind, KeyChange};
 
 use super::connection::client_filter::display_address;
@@ -25,6 +26,10 @@ use crate::tracking::Tracker;
 /// Maximum length of a MONITOR line, so that one large value does not exceed a monitor's output
 /// limit.
 const MAX_LINE_BYTES: usize = 1 << 20;
+/// A line of this length is shown whole even if the node has no room.
+const MIN_LINE_BYTES: usize = 4 << 10;
+/// The copies of a line that must fit into the node's room. Each monitor gets its own.
+const LINE_COPIES: usize = 64;
 
 /// The node's MONITOR and CLIENT TRACKING clients, as known to this shard.
 #[derive(Debug, Default)]
@@ -142,13 +147,15 @@ pub(crate) fn quote_command(spec: &CommandSpec, args: &Args<'_>) -> Option<Vec<u
     if spec.flags.has(Flags::ADMIN) {
         return None;
     }
+
+    let max_bytes = (room::left(Need::Buffer) / LINE_COPIES).clamp(MIN_LINE_BYTES, MAX_LINE_BYTES);
     let mut line = Vec::new();
     for n in 0..args.len() {
         let arg = if is_secret(spec, args, n) { b"(redacted)" } else { args.at(n) };
         line.extend_from_slice(b" \"");
         for byte in arg {
             match byte {
-                _ if line.len() >= MAX_LINE_BYTES => break,
+                _ if line.len() >= max_bytes => break,
                 b'\\' | b'"' | b'\n' | b'\r' | b'\t' => line.extend(byte.escape_ascii()),
                 0x07 => line.extend_from_slice(b"\\a"),
                 0x08 => line.extend_from_slice(b"\\b"),
@@ -157,7 +164,7 @@ pub(crate) fn quote_command(spec: &CommandSpec, args: &Args<'_>) -> Option<Vec<u
             }
         }
         line.push(b'"');
-        if line.len() > MAX_LINE_BYTES {
+        if line.len() > max_bytes {
             line.extend_from_slice(b" \"(truncated)\"");
             break;
         }

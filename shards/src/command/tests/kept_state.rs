@@ -133,3 +133,14 @@ fn scripts_of_eval_give_way_but_loaded_ones_stay() {
     assert!(client.shard.scripts.text_bytes() < UNIT as usize * 6 / 10);
     assert_eq!(client.run_line(&format!("EVALSHA {} 0", &loaded["$40 ".len()..])), ":0");
 }
+
+#[test]
+fn a_long_line_for_monitors_is_truncated_without_room() {
+    let args = OwnedArgs::of(&[b"ECHO", &[b'x'; 100_000]]);
+    let quote = || quote_command(lookup(b"echo").unwrap(), &args.as_args()).unwrap();
+
+    assert!(quote().len() > 100_000);
+
+    let line = with_source(three_units, quote);
+    assert!(line.len() < 5_000 && line.ends_with(b"\"(truncated)\""));
+}
