@@ -275,3 +275,20 @@ fn an_operator_connects_after_a_flood_and_earlier_clients_stay() {
         });
     }
 }
+
+#[test]
+fn without_room_only_a_short_request_waits_for_the_end_of_a_pause() {
+    let mut scene = Scene::new(1);
+    let [operator, short, long] = [(); 3].map(|()| scene.connect());
+    scene.ask(operator, "CLIENT PAUSE 100000 WRITE\r\n");
+
+    with_source(no_room, || {
+        scene.send(short, &set("short", 100));
+        scene.send(long, &set("long", 10_000));
+    });
+    scene.ask(operator, "CLIENT UNPAUSE\r\n");
+
+    assert_eq!(scene.read(short), "+OK\r\n");
+    assert!(scene.read(long).starts_with("-OOM"));
+    assert_eq!(scene.ask(long, "EXISTS short long\r\n"), ":1\r\n");
+}

@@ -139,7 +139,7 @@ pub(crate) struct RespServer {
     /// Connections that are paused because they wrote while the journal's disk writes or eviction
     /// were lagging.
     awaiting_journal: Vec<ConnKey>,
-    /// Paused clients whose queued requests have no room. They end after the current batch.
+    /// Held clients whose queued requests have no room. They end after the current batch.
     overfull: Vec<ConnKey>,
     /// Connections with a long command that runs in steps over several event loop iterations.
     long: VecDeque<ConnKey>,

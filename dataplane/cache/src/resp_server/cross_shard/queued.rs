@@ -2,9 +2,11 @@
 
 #![forbid(unsafe_code)]
 
+use std::collections::VecDeque;
+
 use shards::command::{CommandSpec, OwnedArgs};
 use shards::reply::Protocol;
-use shards::room::STEP_BYTES;
+use shards::room::{self, STEP_BYTES};
 use store::KeyHash;
 
 use crate::resp_server::execute::batch::Fault;
@@ -36,6 +38,11 @@ impl QueuedRequest {
         }
         Self::Request { spec, args, first }
     }
+
+    /// The stand-in for a call of `spec` that has no room.
+    pub(super) fn refused(spec: Option<&CommandSpec>) -> Self {
+        Self::Request { spec: None, args: OwnedArgs::of(&[stand_in_for(spec)]), first: None }
+    }
 }
 
 impl LongRequest {
@@ -48,8 +55,15 @@ impl LongRequest {
         if has_room_for_copies(spec, &args.as_args()) || protocol.is_memcached() {
             return QueuedRequest::Request { spec, args, first };
         }
+        QueuedRequest::refused(spec)
+    }
+}
 
-        let args = OwnedArgs::of(&[stand_in_for(spec)]);
-        QueuedRequest::Request { spec: None, args, first: None }
+/// Frees the buffer of an empty queue if the node is short of room. Each idle client could keep one.
+pub(super) fn free_queue_if_short(queue: &mut VecDeque<QueuedRequest>) {
+    const MAX_KEPT_REQUESTS: usize = 16;
+
+    if queue.capacity() > MAX_KEPT_REQUESTS && room::is_short() {
+        *queue = VecDeque::new();
     }
 }

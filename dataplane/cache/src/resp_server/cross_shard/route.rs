@@ -28,15 +28,17 @@ use store::pace;
 use super::in_flight::{CrossShard, StartedOperation, busy_error};
 use super::lock_queue::{RemoteConn, WaitingCommand};
 use super::pipelines::{Lookahead, Pipeline, look_ahead, may_join_group};
-use super::queued::QueuedRequest;
+use super::queued::{QueuedRequest, free_queue_if_short};
 use super::subscriptions::merge_subscriptions;
 use crate::resp_server::RespServer;
 use crate::resp_server::blocking::blocked_across::WaitAcross;
-use crate::resp_server::conn::{Conn, Gate, Place};
-use crate::resp_server::execute::batch::{Batch, BatchEntry};
+use crate::resp_server::client_budget::MIN_EVICTED_BYTES;
+use crate::resp_server::conn::{Conn, Gate, Place, Reason};
+use crate::resp_server::execute::batch::{Batch, BatchEntry, Fault};
 use crate::resp_server::execute::node_view::{NodeView, traffic};
 use crate::resp_server::execute::pause::waits_for_pause;
-use crate::resp_server::input::backlog::lacks_room_for_paused_input;
+use crate::resp_server::input::backlog::lacks_room_for_held_input;
+use crate::resp_server::input::copies::copy_bytes;
 use crate::resp_server::migration::Migrations;
 use crate::resp_server::replica::queue::QueuedRead;
 use crate::shard::links::Mesh;
@@ -111,19 +113,44 @@ impl RespServer {
         let first = (entry.key != 0).then_some(entry.at);
         let request = Request { spec: entry.spec, args, first };
         if conn.is_blocked() {
-            if conn.postponed && lacks_room_for_paused_input() {
-                self.overfull.push(conn.key);
-            }
-            conn.queued.push_back(request.queued());
+            self.enqueue(conn, &request);
             return Routed::Queued;
         }
         let own = own_traffic(entry.spec, conn, cx.driver);
         let own = ConnStats { unread: unread.len(), ..own };
         let routed = self.execute_request(cx, conn, &request, own);
         if let Routed::Queued = routed {
-            conn.queued.push_back(request.queued());
+            self.enqueue(conn, &request);
         }
         routed
+    }
+
+    #[inline]
+    fn enqueue(&mut self, conn: &mut Conn, request: &Request<'_>) {
+        // Other waits end so soon that few clients have a queue at once.
+        let is_held = conn.postponed || self.budget_hold.is_active();
+
+        if is_held && lacks_room_for_held_input(conn) {
+            self.enqueue_without_room(conn, request);
+        } else {
+            conn.queued.push_back(request.queued());
+        }
+    }
+
+    /// Lets only one short request wait. A long one gets `-OOM`, and a pipeline ends its client.
+    #[cold]
+    fn enqueue_without_room(&mut self, conn: &mut Conn, request: &Request<'_>) {
+        let is_short = copy_bytes(request.spec, &request.args) < MIN_EVICTED_BYTES;
+
+        let entry = if conn.queued.is_empty() && is_short {
+            request.queued()
+        } else if conn.queued.is_empty() && !conn.session.protocol.is_memcached() {
+            QueuedRequest::refused(request.spec)
+        } else {
+            self.overfull.push(conn.key);
+            QueuedRequest::Fault(Fault::Drained(Reason::Evicted))
+        };
+        conn.queued.push_back(entry);
     }
 
     /// Executes or forwards a connection's next request. Returns `Queued` if it must wait.
@@ -242,6 +269,9 @@ impl RespServer {
                 if matches!(conn.gate, Gate::AfterRemote) {
                     conn.gate = Gate::Open;
                     conn.parse_later(&mut self.waiting);
+                }
+                if cx.shard.memory_ceiling > 0 {
+                    free_queue_if_short(&mut conn.queued);
                 }
                 break;
             };

@@ -12,6 +12,7 @@
 use std::collections::VecDeque;
 
 use driver::{ConnKey, Driver, ReceiveMode};
+use shards::room::{self, Need};
 
 use crate::resp_server::RespServer;
 use crate::resp_server::client_budget::MIN_EVICTED_BYTES;
@@ -23,11 +24,15 @@ use crate::shard::Context;
 pub(in crate::resp_server) const UNREAD_CREDIT: usize = 64 << 10;
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// Whether clients that a pause holds may add no further input. That is so as soon as writes lack room,
-/// since one poll can bring megabytes of input, which are then copied.
+/// Whether a client that a pause or the budget holds may add no further input. A pause may last long, so
+/// its input leaves the room of writes alone.
 #[cold]
-pub(in crate::resp_server) fn lacks_room_for_paused_input() -> bool {
-    shards::room::current().is_some_and(|room| room.above(shards::room::Need::Write) < 0)
+pub(in crate::resp_server) fn lacks_room_for_held_input(conn: &Conn) -> bool {
+    if conn.postponed {
+        room::current().is_some_and(|room| room.above(Need::Write) < 0)
+    } else {
+        room::with_reserve(room::is_exhausted)
+    }
 }
 
 /// Received bytes that the parser has not seen. They are kept in chunks, so that executing the first
@@ -110,7 +115,7 @@ impl RespServer {
         let is_full = received_bytes >= driver::RECEIVE_BUFFER_BYTES;
         let is_behind = is_full || self.budget_hold.is_active() || self.client_budget.is_tight();
         // Such a burst is copied before anything can ask for room.
-        let lacks_room = (is_full || input.is_throttled) && shards::room::is_short();
+        let lacks_room = (is_full || input.is_throttled) && room::is_short();
         let must_throttle =
             !input.backlog.is_empty() || input.is_throttled && is_behind || lacks_room;
 
@@ -134,7 +139,7 @@ impl RespServer {
             // A hard limit bounds what a client that does not read may cost, so its input counts, too.
             max_bytes = max_bytes.min(hard_limit.saturating_sub(conn.pending_output() as u64));
         }
-        if !is_blocked && buffered >= MIN_EVICTED_BYTES && shards::room::is_exhausted() {
+        if !is_blocked && buffered >= MIN_EVICTED_BYTES && room::is_exhausted() {
             self.pause(cx, key);
         } else if !is_blocked && !conn.stall.is_stalled {
             if buffered > UNREAD_CREDIT {

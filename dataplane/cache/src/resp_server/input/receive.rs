@@ -8,7 +8,8 @@ use std::io;
 use driver::{ConnKey, Driver, Event, RecvBuffer};
 use shards::room;
 
-use super::backlog::{Backlog, UNREAD_CREDIT, lacks_room_for_paused_input};
+use super::backlog::{UNREAD_CREDIT, lacks_room_for_held_input};
+use super::input_buffer::Input;
 use super::parse::{Parsed, RequestParser};
 use crate::resp_server::RespServer;
 use crate::resp_server::conn::{Gate, Reason};
@@ -154,7 +155,7 @@ impl RespServer {
 
         // Other waits end so soon that backpressure bounds their input.
         let lacks_room = match is_waiting && conn.postponed {
-            true => lacks_room_for_paused_input(),
+            true => lacks_room_for_held_input(conn),
             false => is_backlog && !room::with_reserve(|| room::take(bytes.len())),
         };
         if lacks_room && !matches!(conn.gate, Gate::Moving) {
@@ -189,8 +190,12 @@ impl RespServer {
     ) {
         self.drain_client(cx, key, Reason::Evicted);
 
+        // The next client of this poll needs the memory before this one is released.
         if let Some(conn) = self.conns.get(key) {
-            conn.input.backlog = Backlog::default();
+            let path = std::mem::take(&mut conn.input.path);
+
+            conn.input = Input { path, ..Input::default() };
+            conn.consumed = 0;
         }
     }
 
