@@ -292,3 +292,22 @@ fn without_room_only_a_short_request_waits_for_the_end_of_a_pause() {
     assert!(scene.read(long).starts_with("-OOM"));
     assert_eq!(scene.ask(long, "EXISTS short long\r\n"), ":1\r\n");
 }
+
+#[test]
+fn only_a_client_with_few_keys_may_block_without_room() {
+    let keys: String = (0..100).map(|n| format!(" key{n}")).collect();
+
+    for shards in [1, 3] {
+        let mut scene = Scene::new(shards);
+        let [producer, consumer] = [(); 2].map(|()| scene.connect());
+        scene.limit_memory();
+
+        with_source(little_room, || {
+            assert!(scene.ask(consumer, &format!("BLPOP{keys} 0\r\n")).starts_with("-OOM"));
+            assert_eq!(scene.ask(consumer, "BLPOP a b c 0\r\n"), "");
+
+            assert_eq!(scene.ask(producer, "RPUSH b x\r\n"), ":1\r\n");
+            assert!(scene.read(consumer).ends_with("x\r\n"));
+        });
+    }
+}

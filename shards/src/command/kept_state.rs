@@ -1,5 +1,5 @@
-//! How commands with [`Flags::KEEPS_ARGS`](super::Flags::KEEPS_ARGS) ask for the state that they keep outside the keys: watches,
-//! subscriptions, tracking prefixes, the names of clients, and ACL users.
+//! How commands ask for the state that they keep outside the keys: watches, subscriptions, tracking
+//! prefixes, awaited keys, the names of clients, and ACL users.
 //!
 //! The client's shard asks for all shards before the command starts, so it runs on all or on none. The
 //! users of a journal, a snapshot or another node never pass here.
@@ -23,7 +23,7 @@ const SMALL_SESSION_BYTES: usize = 4 << 10;
 /// A name of a client up to this length needs no room. Libraries set it while they connect.
 const SHORT_LABEL_BYTES: usize = 256;
 
-/// The estimated memory that a command keeps on all shards together.
+/// The estimated memory that a command with [`KEEPS_ARGS`](super::Flags::KEEPS_ARGS) keeps on all shards.
 pub fn kept_bytes(shard: &Shard, spec: &CommandSpec, args: &Args<'_>) -> usize {
     let shards = usize::from(shard.partition.shards());
     let entries = |first| args.from(first).map(|name| ENTRY_BYTES + name.len()).sum::<usize>();
@@ -64,6 +64,21 @@ pub(super) fn has_room_to_keep(session: &Session, spec: &CommandSpec, bytes: usi
     if bytes == 0 {
         true
     } else if is_small && !spec.changes_catalog() {
+        room::with_reserve(|| room::take(bytes))
+    } else {
+        room::has(Need::Buffer, bytes)
+    }
+}
+
+/// Whether the node has room for a command to wait for its keys, as BLPOP does.
+#[inline]
+pub fn has_room_to_block(shard: &Shard, args: &Args<'_>) -> bool {
+    if shard.memory_ceiling == 0 {
+        return true;
+    }
+
+    let bytes = args.from(1).map(|key| ENTRY_BYTES + 2 * key.len()).sum();
+    if bytes < SMALL_SESSION_BYTES {
         room::with_reserve(|| room::take(bytes))
     } else {
         room::has(Need::Buffer, bytes)

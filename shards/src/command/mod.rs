@@ -78,7 +78,7 @@ pub(crate) use events::notify_as;
 pub use forwarding::{Combine, ProxyRoute, RelayRoute};
 pub use handover::Handover;
 pub use incremental::{IncrementalOp, STEP_ENTRIES};
-pub use kept_state::{DISCARDED_WATCH, kept_bytes};
+pub use kept_state::{DISCARDED_WATCH, has_room_to_block, kept_bytes};
 pub use key_browser::{KeyInfo, KeyQuery, KeyReport, ValuePreview};
 pub use key_search::KeySearch;
 pub use limit_check::LimitChecker;

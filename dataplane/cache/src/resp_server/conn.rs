@@ -30,7 +30,7 @@ use super::output::pubsub::TrailingMessages;
 
 /// Approximate memory of an argument of a blocked command, without its bytes. Most are keys, each
 /// with a place in a queue of blocked clients.
-pub(super) const BLOCKED_ARGUMENT_BYTES: usize = 128;
+const BLOCKED_ARGUMENT_BYTES: usize = 128;
 
 /// Whether a connection may parse further requests, or else what it is waiting for.
 #[derive(Debug)]

@@ -78,10 +78,13 @@ impl RespServer {
         budget.exceeds_setting(budget.usage(OtherShards::read(cx)))
     }
 
-    /// Counts the `candidates` without their watches, subscriptions and names, which have asked for room.
+    /// Counts the `candidates` without their watches, subscriptions, names and awaited keys, which have
+    /// asked for room.
     fn spare_kept_state(&self, candidates: &mut Vec<(ConnKey, usize)>) {
         candidates.retain_mut(|(key, bytes)| {
-            *bytes -= self.conns.peek(*key).map_or(0, |conn| conn.session.kept_memory());
+            let conn = self.conns.peek(*key);
+
+            *bytes -= conn.map_or(0, |conn| conn.session.kept_memory() + conn.blocked_memory());
             *bytes >= MIN_EVICTED_BYTES
         });
         candidates.sort_by_key(|(_, bytes)| Reverse(*bytes));

@@ -653,6 +653,14 @@ impl<D: Driver> RequestContext<'_, D> {
         if !self.admit_command(spec, args, silent) {
             return Routed::Done(Flow::Done);
         }
+        if spec.flags.has(Flags::BLOCKING)
+            && !command::has_room_to_block(self.shard, args)
+            && command::waits_until(spec, args, self.now).is_some()
+        {
+            self.shard.stats.refused_client_memory.add(1);
+            return self.refuse_operation(spec, &CommandError::NoRoom, silent);
+        }
+
         let is_exec = spec.name == "exec";
         if is_exec && self.shard.has_hooks {
             command::recheck_transaction(self.shard, &mut self.conn.session, &self.node, self.now);

@@ -3,26 +3,17 @@
 #![forbid(unsafe_code)]
 
 use shards::command::{
-    Args, CommandSpec, DISCARDED_REQUEST, DISCARDED_WATCH, Flags, Span, incidental_copy_bytes,
+    Args, CommandSpec, DISCARDED_REQUEST, DISCARDED_WATCH, Span, incidental_copy_bytes,
     with_room_of,
 };
 use shards::room::{self, STEP_BYTES};
-
-use crate::resp_server::conn::BLOCKED_ARGUMENT_BYTES;
-
-/// Number of arguments from which a request is long, however short each is.
-pub(in crate::resp_server) const MANY_ARGS: usize = STEP_BYTES / BLOCKED_ARGUMENT_BYTES;
 
 /// The memory of a request's copies. Its short arguments are copied if it waits, or runs on another shard.
 #[cold]
 pub(in crate::resp_server) fn copy_bytes(spec: Option<&CommandSpec>, args: &Args<'_>) -> usize {
     let copied: usize = args.spans().iter().map(|span| size_of::<Span>() + span.len as usize).sum();
-    let Some(spec) = spec else { return copied };
 
-    let may_block = spec.flags.has(Flags::BLOCKING);
-    let awaited = if may_block { args.len() * BLOCKED_ARGUMENT_BYTES } else { 0 };
-
-    copied + awaited + incidental_copy_bytes(spec, args)
+    copied + spec.map_or(0, |spec| incidental_copy_bytes(spec, args))
 }
 
 /// Whether the node has room for the [copies](copy_bytes) of a request. The grant ends with the turn.

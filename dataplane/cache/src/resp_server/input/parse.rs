@@ -9,7 +9,7 @@ use shards::room;
 use shards::settings::Settings;
 use store::{BlobSource, EntryHint, KeyHash};
 
-use super::copies::{MANY_ARGS, has_room_for_copies, stand_in_for};
+use super::copies::{has_room_for_copies, stand_in_for};
 use super::input_buffer::{Input, Large};
 use crate::resp::{ParserLimits, Step};
 use crate::resp_server::conn::{Conn, Gate, Reason};
@@ -139,9 +139,7 @@ impl RequestParser<'_> {
 
         let start = conn.consumed;
         let is_long = |input: &Input, end: usize| {
-            !input.blobs.is_empty()
-                || input.spans.len() >= MANY_ARGS
-                || end.saturating_sub(start) >= room::STEP_BYTES
+            !input.blobs.is_empty() || end.saturating_sub(start) >= room::STEP_BYTES
         };
 
         let step = match input.parser.any_request(bytes, limits, &mut input.spans) {
