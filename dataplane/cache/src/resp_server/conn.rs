@@ -17,8 +17,9 @@ use shards::time::Nanos;
 use shards::timer_wheel::TimerId;
 
 use super::blocking::guard::{GuardObserver, WaitGuard};
-use super::cross_shard::in_flight::{InFlight, QueuedRequest};
+use super::cross_shard::in_flight::InFlight;
 use super::cross_shard::pipeline_window::{PipelineWindow, Progress};
+use super::cross_shard::queued::QueuedRequest;
 use super::drain::ClientDrain;
 use super::execute::batch::Fault;
 use super::input::input_buffer::Input;

@@ -17,7 +17,7 @@ use shards::command::{
 use shards::ids::{DbId, ShardId};
 use shards::multi_shard::{Destination, MultiShardOp, OpStart, ScriptContext, Step};
 use shards::reply_queue::Seq;
-use shards::room::Reservation;
+use shards::room::{self, Reservation};
 use shards::session::{ReplyMode, Session};
 use shards::time::Now;
 use store::KeyHash;
@@ -25,17 +25,20 @@ use store::fault;
 use store::lock_table::LockRequest;
 use store::pace;
 
-use super::in_flight::{CrossShard, QueuedRequest, StartedOperation, busy_error};
+use super::in_flight::{CrossShard, StartedOperation, busy_error};
 use super::lock_queue::{RemoteConn, WaitingCommand};
 use super::pipelines::{Lookahead, Pipeline, look_ahead, may_join_group};
+use super::queued::{QueuedRequest, free_queue_if_short};
 use super::subscriptions::merge_subscriptions;
 use crate::resp_server::RespServer;
 use crate::resp_server::blocking::blocked_across::WaitAcross;
-use crate::resp_server::conn::{Conn, Gate, Place};
-use crate::resp_server::execute::batch::{Batch, BatchEntry};
+use crate::resp_server::client_budget::MIN_EVICTED_BYTES;
+use crate::resp_server::conn::{Conn, Gate, Place, Reason};
+use crate::resp_server::execute::batch::{Batch, BatchEntry, Fault};
 use crate::resp_server::execute::node_view::{NodeView, traffic};
 use crate::resp_server::execute::pause::waits_for_pause;
-use crate::resp_server::input::backlog::lacks_room_for_paused_input;
+use crate::resp_server::input::backlog::lacks_room_for_held_input;
+use crate::resp_server::input::copies::copy_bytes;
 use crate::resp_server::migration::Migrations;
 use crate::resp_server::replica::queue::QueuedRead;
 use crate::shard::links::Mesh;
@@ -73,7 +76,7 @@ pub(in crate::resp_server) struct Request<'a> {
 
 impl Request<'_> {
     fn queued(&self) -> QueuedRequest {
-        QueuedRequest::Request { spec: self.spec, args: self.args.to_owned(), first: self.first }
+        QueuedRequest::new(self.spec, self.args.to_owned(), self.first)
     }
 }
 
@@ -110,19 +113,44 @@ impl RespServer {
         let first = (entry.key != 0).then_some(entry.at);
         let request = Request { spec: entry.spec, args, first };
         if conn.is_blocked() {
-            if conn.postponed && lacks_room_for_paused_input() {
-                self.overfull.push(conn.key);
-            }
-            conn.queued.push_back(request.queued());
+            self.enqueue(conn, &request);
             return Routed::Queued;
         }
         let own = own_traffic(entry.spec, conn, cx.driver);
         let own = ConnStats { unread: unread.len(), ..own };
         let routed = self.execute_request(cx, conn, &request, own);
         if let Routed::Queued = routed {
-            conn.queued.push_back(request.queued());
+            self.enqueue(conn, &request);
         }
         routed
+    }
+
+    #[inline]
+    fn enqueue(&mut self, conn: &mut Conn, request: &Request<'_>) {
+        // Other waits end so soon that few clients have a queue at once.
+        let is_held = conn.postponed || self.budget_hold.is_active();
+
+        if is_held && lacks_room_for_held_input(conn) {
+            self.enqueue_without_room(conn, request);
+        } else {
+            conn.queued.push_back(request.queued());
+        }
+    }
+
+    /// Lets only one short request wait. A long one gets `-OOM`, and a pipeline ends its client.
+    #[cold]
+    fn enqueue_without_room(&mut self, conn: &mut Conn, request: &Request<'_>) {
+        let is_short = copy_bytes(request.spec, &request.args) < MIN_EVICTED_BYTES;
+
+        let entry = if conn.queued.is_empty() && is_short {
+            request.queued()
+        } else if conn.queued.is_empty() && !conn.session.protocol.is_memcached() {
+            QueuedRequest::refused(request.spec)
+        } else {
+            self.overfull.push(conn.key);
+            QueuedRequest::Fault(Fault::Drained(Reason::Evicted))
+        };
+        conn.queued.push_back(entry);
     }
 
     /// Executes or forwards a connection's next request. Returns `Queued` if it must wait.
@@ -235,13 +263,15 @@ impl RespServer {
                 }
             }
             looked_at -= 1;
-            if !self.may_hold(cx.shard, &conn) {
-                merge_subscriptions(cx.shard, &mut conn);
-            }
+            let is_merged =
+                !self.may_hold(cx.shard, &conn) && merge_subscriptions(cx.shard, &mut conn);
             let Some(next) = conn.queued.pop_front() else {
                 if matches!(conn.gate, Gate::AfterRemote) {
                     conn.gate = Gate::Open;
                     conn.parse_later(&mut self.waiting);
+                }
+                if cx.shard.memory_ceiling > 0 {
+                    free_queue_if_short(&mut conn.queued);
                 }
                 break;
             };
@@ -254,12 +284,20 @@ impl RespServer {
                     conn.queued.push_front(QueuedRequest::Fault(fault));
                     break;
                 }
+                QueuedRequest::Long(request) => {
+                    conn.queued.push_front(request.admit(conn.session.protocol));
+                    continue;
+                }
                 QueuedRequest::Request { spec, args, first } => {
                     let request = Request { spec, args: args.as_args(), first };
                     let own = own_traffic(spec, &conn, cx.driver);
-                    let routed = self.execute_request(cx.for_request(), &mut conn, &request, own);
+                    let mut execute =
+                        || self.execute_request(cx.for_request(), &mut conn, &request, own);
+
+                    // A merged request has asked for room, since one error could not answer all its parts.
+                    let routed = if is_merged { room::unlimited(execute) } else { execute() };
                     if let Routed::Queued = routed {
-                        conn.queued.push_front(QueuedRequest::Request { spec, args, first });
+                        conn.queued.push_front(QueuedRequest::new(spec, args, first));
                         break;
                     }
                     let before = std::mem::replace(&mut conn.gate, Gate::Open);
@@ -616,6 +654,14 @@ impl<D: Driver> RequestContext<'_, D> {
         if !self.admit_command(spec, args, silent) {
             return Routed::Done(Flow::Done);
         }
+        if spec.flags.has(Flags::BLOCKING)
+            && !command::has_room_to_block(self.shard, args)
+            && command::waits_until(spec, args, self.now).is_some()
+        {
+            self.shard.stats.refused_client_memory.add(1);
+            return self.refuse_operation(spec, &CommandError::NoRoom, silent);
+        }
+
         let is_exec = spec.name == "exec";
         if is_exec && self.shard.has_hooks {
             command::recheck_transaction(self.shard, &mut self.conn.session, &self.node, self.now);
@@ -628,7 +674,7 @@ impl<D: Driver> RequestContext<'_, D> {
             match command::reserve_for_operation(self.shard, &self.conn.session, spec, args) {
                 Ok(reserved) => reservation = reserved,
                 Err(error) if is_exec => refused = Some(Some(error)),
-                Err(error) => return self.refuse_operation(&error, silent),
+                Err(error) => return self.refuse_operation(spec, &error, silent),
             }
         }
         if !matches!(refused, Some(Some(_)))
@@ -694,9 +740,15 @@ impl<D: Driver> RequestContext<'_, D> {
     }
 
     #[cold]
-    fn refuse_operation(&mut self, error: &CommandError, is_silent: bool) -> Routed {
+    fn refuse_operation(
+        &mut self,
+        spec: &CommandSpec,
+        error: &CommandError,
+        is_silent: bool,
+    ) -> Routed {
         let text = error.text();
 
+        self.conn.session.note_refusal(spec);
         self.shard.stats.count_error(&text);
         if !is_silent {
             self.conn.reply.error(text.as_bytes());
@@ -707,7 +759,7 @@ impl<D: Driver> RequestContext<'_, D> {
     /// Checks whether the shard may run a command now. If not, the client gets the error.
     fn admit_command(&mut self, spec: &'static CommandSpec, args: &Args<'_>, silent: bool) -> bool {
         let (mark, called) = (self.conn.reply.mark(), command::resolve(spec, args));
-        let (session, reply) = (&self.conn.session, &mut self.conn.reply);
+        let (session, reply) = (&mut self.conn.session, &mut self.conn.reply);
         let is_admitted = command::admit(self.shard, session, (called, args), self.now, reply);
         if !is_admitted && silent {
             self.conn.reply.rewind(mark);
