@@ -86,8 +86,9 @@ impl Compiler {
                     kept.files.read(name, text, to);
                     Ok(())
                 }
-                Err(whole) => memory::require(needed_bytes)
-                    .and_then(|()| kept.files.read_changes(name, text, to).ok_or(whole)),
+                Err(whole) => memory::require(needed_bytes).and_then(|()| {
+                    kept.files.read_changes(name, text, to).ok_or(whole.for_whole_file())
+                }),
             };
 
             let location = SourceLocation::file(name);

@@ -18,11 +18,24 @@ const BYTES_PER_STORED_JOB: usize = 768;
 /// Error for new documents that do not fit into the node's memory.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the node has no memory left for these documents, which need about {} MiB; add fewer at a \
-     time, or see `corelane status --budgets`",
-    .0.div_ceil(1 << 20)
+    "the node has no memory left for these documents, which need about {} MiB; {advice}, or see \
+     `corelane status --budgets`",
+    .bytes.div_ceil(1 << 20)
 )]
-pub(crate) struct NoRoom(usize);
+pub(crate) struct NoRoom {
+    bytes: usize,
+    advice: &'static str,
+}
+
+impl NoRoom {
+    /// The same error for a file whose unchanged documents would have to be parsed as well.
+    pub(super) fn for_whole_file(self) -> Self {
+        let advice = "the file must be parsed whole, since it repeats a document or cannot be split \
+                      at `---`; correct that";
+
+        Self { advice, ..self }
+    }
+}
 
 /// Estimates the memory that the documents in a YAML or JSON text need.
 pub(super) fn estimate(text: &str) -> usize {
@@ -59,7 +72,11 @@ pub(super) fn may_inspect(text: &str) -> bool {
 
 /// Checks that there is room for an [`estimate`]. A change that adds nothing always has room.
 pub(super) fn require(bytes: usize) -> Result<(), NoRoom> {
-    if bytes == 0 || room::has(Need::Write, bytes) { Ok(()) } else { Err(NoRoom(bytes)) }
+    if bytes == 0 || room::has(Need::Write, bytes) {
+        Ok(())
+    } else {
+        Err(NoRoom { bytes, advice: "add fewer at a time" })
+    }
 }
 
 #[cfg(test)]
@@ -197,6 +214,28 @@ mod tests {
         assert!(on_full_node(|| restore(&emptied)).is_err());
         assert!(on_full_node(|| restore(&backup)).unwrap().changes.is_empty());
         assert_eq!(restore(&emptied).unwrap().changes.len(), 1);
+    }
+
+    #[test]
+    fn a_reload_without_room_for_the_whole_file_names_its_error() {
+        fn nearly_full() -> Option<Room> {
+            Some(Room { free: 12_000, unit: 1, has_mostly_keys: true, kept_for_copies: 0 })
+        }
+        let file = std::env::temp_dir().join(format!("corelane-wrong-{}.yaml", std::process::id()));
+        let sources = Sources { paths: vec![file.clone()], proxy: Vec::new() };
+        let compiler = Compiler::default();
+        let errors = |names: &[&str]| {
+            std::fs::write(&file, services(names)).unwrap();
+            compiler.load(&sources, 1).err().map(|rejected| rejected.errors)
+        };
+        assert!(errors(&["a", "b"]).is_none());
+
+        let invalid = room::with_source(nearly_full, || errors(&["a", "b", "C!"])).unwrap();
+        assert_eq!(invalid[0].location.line, 14);
+
+        let repeated = room::with_source(nearly_full, || errors(&["a", "b", "a"])).unwrap();
+        assert!(format!("{repeated:?}").contains("repeats a document"));
+        std::fs::remove_file(&file).unwrap();
     }
 
     #[test]

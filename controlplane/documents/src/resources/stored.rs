@@ -172,6 +172,14 @@ enum Moved {
     Reuse,
 }
 
+/// Why a file could not be read one document at a time.
+enum PartsError {
+    /// The errors of the first invalid document.
+    Invalid(Vec<Diagnostic>),
+    /// The file cannot be split, or its documents conflict.
+    NeedsWholeFile,
+}
+
 /// Splits a file into its documents. A file with ambiguous boundaries stays whole.
 pub(crate) fn document_texts(text: &str) -> impl Iterator<Item = &str> {
     parts(text).unwrap_or_else(|| vec![(1, text)]).into_iter().map(|(_, text)| text)
@@ -183,8 +191,8 @@ impl FileParts {
         let name: Arc<str> = file.into();
 
         match self.read_parts(&name, text, documents, Moved::ParseAgain) {
-            Some(lines) => self.add_parts(&name, lines, documents),
-            None => documents.read(file, text),
+            Ok(lines) => self.add_parts(&name, lines, documents),
+            Err(_) => documents.read(file, text),
         }
     }
 
@@ -199,8 +207,14 @@ impl FileParts {
         let name: Arc<str> = file.into();
         self.follow_moves(&name, &parts(text)?);
 
-        let lines = self.read_parts(&name, text, documents, Moved::Reuse)?;
-        self.add_parts(&name, lines, documents);
+        match self.read_parts(&name, text, documents, Moved::Reuse) {
+            Ok(lines) => self.add_parts(&name, lines, documents),
+            Err(PartsError::Invalid(errors)) => {
+                documents.files.push(name);
+                documents.errors.extend(errors);
+            }
+            Err(PartsError::NeedsWholeFile) => return None,
+        }
         Some(())
     }
 
@@ -240,17 +254,16 @@ impl FileParts {
         self.last = std::mem::take(&mut self.now);
     }
 
-    /// Parses each document of a file separately, and returns their first line numbers. `None` if
-    /// the file cannot be split or any document has an error.
+    /// Parses each document of a file separately, and returns their first line numbers.
     fn read_parts(
         &mut self,
         file: &Arc<str>,
         text: &str,
         others: &Documents,
         moved: Moved,
-    ) -> Option<Vec<u32>> {
+    ) -> Result<Vec<u32>, PartsError> {
         let (mut lines, mut values) = (Vec::new(), 0);
-        for (line, text) in parts(text)? {
+        for (line, text) in parts(text).ok_or(PartsError::NeedsWholeFile)? {
             let key = (file.clone(), line);
             let is_usable = |last: &FilePart| {
                 *last.text == *text && (last.line == line || moved == Moved::Reuse)
@@ -263,7 +276,12 @@ impl FileParts {
                     let yaml = yaml::documents_at(text, Mark { line, column: 1 });
                     let values = yaml.values;
                     alone.read_yaml(file, yaml, &mut |_| {});
-                    FilePart { text: text.into(), line, part: Part::of(alone, values)? }
+                    if !alone.errors.is_empty() {
+                        return Err(PartsError::Invalid(alone.errors));
+                    }
+
+                    let part = Part::of(alone, values).ok_or(PartsError::NeedsWholeFile)?;
+                    FilePart { text: text.into(), line, part }
                 }
             };
             values += part.part.values;
@@ -276,7 +294,7 @@ impl FileParts {
         let is_new = |one: &KeptDocument| !others.known.has(one.kind, &one.id);
         let is_right =
             values <= MAX_VALUES && all.all(|it| is_new(it) && own.insert((it.kind, &it.id)));
-        is_right.then_some(lines)
+        is_right.then_some(lines).ok_or(PartsError::NeedsWholeFile)
     }
 }
 
