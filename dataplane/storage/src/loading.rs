@@ -246,7 +246,7 @@ struct Round {
     is_full: bool,
 }
 
-/// Whether all `records` remove keys or elements.
+/// Whether all `records` remove keys or elements. Those from an undecodable one on are ignored.
 fn only_removes(mut records: &[u8]) -> bool {
     use Part::{FieldsRemoved, MembersRemoved, ScoresRemoved, TakenOut};
 
