@@ -50,6 +50,9 @@ pub struct Gate {
     pub confirmed: Option<Offset>,
     /// Whether in-sync replicas are so far behind that clients which write must wait.
     pub is_behind: bool,
+    /// Whether commands that only remove data are exempt from `is_behind`, because an awaited replica
+    /// reports a fault. If it lacks memory, it may never catch up without them.
+    pub admits_removals: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -478,10 +481,13 @@ impl Primary {
         let waits = cx.view.spec.acknowledge == Acknowledge::Replicas;
         let waits = Mutant::RepliesBeforeConfirmation.replace(waits, false);
         let unsent = self.oldest_sent(cx).map_or(0, |sent| cx.log.bytes_after(sent));
+        let is_faulted = |feed: &Feed| feed.ack.health == Health::Faulted;
+
         Gate {
             lease_until,
             confirmed: waits.then_some(confirmed),
             is_behind: lag > BACKLOG_BYTES / 2 || room::is_long_queue(lag.max(unsent)),
+            admits_removals: self.awaited(cx).flatten().any(is_faulted),
         }
     }
 

@@ -326,14 +326,19 @@ impl Replicator {
         self.update_role();
     }
 
-    /// The memory of the keys of the primary, if that is another node and serves.
+    /// The memory of the keys of the primary, if that is another node and serves. For a node without
+    /// a complete copy it need not serve, since it may be waiting for this node's resync.
     pub fn primary_bytes(&self) -> Option<u64> {
-        let (primary, _) = self.serving_primary().filter(|(node, _)| *node != self.cx.me)?;
-        Some(self.cx.peers.status(primary, self.cx.now)?.capacity.used)
+        let cx = &self.cx;
+        let serving = self.serving_primary().map(|(node, _)| node);
+        let primary = serving.or_else(|| cx.position().is_none().then_some(cx.view.set.primary));
+
+        let primary = primary.filter(|node| *node != cx.me)?;
+        Some(cx.peers.status(primary, cx.now)?.capacity.used)
     }
 
     /// Deletes this replica's keys, which then needs a full resync. Returns `false`, and does
-    /// nothing, unless another node serves them.
+    /// nothing, unless another node serves them or the copy is incomplete.
     pub fn drop_copy(&mut self) -> bool {
         if self.primary_bytes().is_none() || self.cx.local.mode != Some(StoreMode::Replica) {
             return false;
@@ -554,6 +559,11 @@ impl Replicator {
     /// Whether the set counts on this node's keys. Unlike [`Self::is_in_sync`], it outlasts a restart.
     pub fn is_listed(&self) -> bool {
         self.cx.view.set.in_sync.contains_key(&self.cx.me)
+    }
+
+    /// Whether this node is listed and has a complete copy, so that the set would lose one with it.
+    pub fn has_listed_copy(&self) -> bool {
+        self.is_listed() && self.cx.position().is_some()
     }
 
     /// The replication offset that `node` last reported, if it is reachable.

@@ -406,12 +406,12 @@ fn node_down(subject: &str, fault: Option<&HandshakeFault>) -> Problem {
 }
 
 fn cache_faults(cache: &CacheStatus) -> Vec<(kinds::Kind, String)> {
-    let kind = |problem: &str| match problem {
-        CacheStatus::LACKS_MEMORY | CacheStatus::AWAITS_MEMORY => kinds::REPLICA_TOO_SMALL,
-        _ => kinds::REPLICATION,
+    let is_about_memory =
+        |problem: &str| matches!(problem, CacheStatus::LACKS_MEMORY | CacheStatus::AWAITS_MEMORY);
+    let kind = |problem: &str| {
+        if is_about_memory(problem) { kinds::REPLICA_TOO_SMALL } else { kinds::REPLICATION }
     };
-    let lacks_memory =
-        cache.problems.iter().any(|it| kind(it).name == kinds::REPLICA_TOO_SMALL.name);
+    let lacks_memory = cache.problems.iter().any(|it| is_about_memory(it));
 
     let mut faults: Vec<_> = cache.problems.iter().map(|it| (kind(it), it.clone())).collect();
     let standby = cache.pairing.as_ref().and_then(|pairing| pairing.problem.clone());

@@ -2,11 +2,12 @@
 //!
 //! A replica cannot refuse single writes. So the roomiest one bounds the primary's keys, and one
 //! that is smaller leaves the in-sync copies, drops its own, and reports a fault until the keys fit.
-//! It drops that copy only after the set has removed it, which the primary never does to a needed one.
+//! It drops that copy only after the set has removed it. A needed copy is kept while writes wait, and
+//! is replaced by a resync only after most of the primary's keys have been deleted.
 
 use std::sync::Arc;
 
-use replication::{NodeRoom, Role};
+use replication::{NodeRoom, Offset, Role};
 use shards::command::STARTUP_BYTES;
 use shards::room::{self, Need, Room, STEP_BYTES};
 use shards::time::Nanos;
@@ -19,9 +20,7 @@ use crate::shard::CacheHandle;
 pub const LACKS_MEMORY: &str = "it has too little memory for a copy of the keys";
 /// The problem that a replica reports while it keeps its copy, but cannot go on.
 pub const AWAITS_MEMORY: &str = "it keeps its copy, but has no memory for the next write; free memory \
-    on it, or delete half of the keys";
-/// The memory of keys up to which a primary counts as empty.
-const EMPTY_BYTES: u64 = 1 << 20;
+    on it, or delete most keys";
 /// Time before another resync of as many keys as did not fit, although the estimate says they do.
 const RETRY_DELAY: Nanos = Nanos(60 * Nanos::SECOND.0);
 /// How long a replica that is catching up waits for its queues and its heap to return memory, before
@@ -43,6 +42,24 @@ pub(super) struct MemoryGuard {
     /// Since when this replica has stopped catching up, because its room is used up.
     exhausted_since: Option<Nanos>,
     long_messages: LongMessages,
+    blockage: Option<Blockage>,
+}
+
+/// The time during which a replica cannot get beyond one offset.
+#[derive(Clone, Copy, Debug)]
+struct Blockage {
+    offset: Option<Offset>,
+    /// The most memory that the primary's keys have had meanwhile.
+    peak_bytes: u64,
+}
+
+impl Blockage {
+    /// Continues the `previous` blockage, unless the replica has advanced since.
+    fn observe(previous: Option<Self>, offset: Option<Offset>, primary_bytes: u64) -> Self {
+        let previous = previous.filter(|it| it.offset == offset);
+
+        Self { offset, peak_bytes: previous.map_or(0, |it| it.peak_bytes).max(primary_bytes) }
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -81,17 +98,25 @@ enum Remedy {
 #[derive(Clone, Copy, Debug)]
 struct BlockedCopy {
     obstacle: Obstacle,
-    /// Whether the set still counts on it.
+    /// Whether it is complete, and the set still counts on it.
     is_listed: bool,
-    bytes: u64,
+    /// The memory of keys that the replica could hold.
+    capacity: u64,
     primary_bytes: u64,
+    /// The most memory that the primary's keys have had during the blockage.
+    peak_bytes: u64,
 }
 
 impl BlockedCopy {
     fn remedy(self) -> Remedy {
+        let has_lost_most_keys = self.primary_bytes <= self.peak_bytes / 2;
+        // The set cannot even delete keys until the resync ends, so that must succeed. It holds a
+        // long value twice.
+        let fits = self.primary_bytes <= self.capacity / 2;
+
         if !self.is_listed && self.obstacle == Obstacle::OwnMemory {
             Remedy::Drop
-        } else if self.primary_bytes <= EMPTY_BYTES.max(self.bytes / 2) {
+        } else if has_lost_most_keys && fits {
             Remedy::Replace
         } else {
             Remedy::Wait
@@ -107,7 +132,7 @@ struct Shortage {
     keys: u64,
     are_keys_growing: bool,
     ceiling: u64,
-    /// Whether the set counts on this copy.
+    /// Whether the copy is complete, and the set counts on it.
     is_listed: bool,
     /// The ceiling of the roomiest other replica.
     other_ceiling: Option<u64>,
@@ -180,8 +205,8 @@ impl MemoryGuard {
         let has_left = std::mem::take(&mut self.is_leaving) && !replicator.is_listed();
         let was_overrun = std::mem::take(&mut self.is_overrun);
         let primary_bytes = replicator.primary_bytes();
+        let capacity = pressure.key_capacity().unwrap_or(u64::MAX);
         if let Some(dropped) = self.dropped {
-            let capacity = pressure.key_capacity().unwrap_or(u64::MAX);
             let fits = primary_bytes.is_some_and(|bytes| dropped.may_resync(bytes, capacity, now));
             if fits || is_primary {
                 self.dropped = None;
@@ -202,14 +227,18 @@ impl MemoryGuard {
                 || self.is_overrun
                 || self.exhausted_since.is_some_and(|since| now.since(since) >= DRAIN_TIMEOUT);
             if let Some(obstacle) = is_full.then_some(Obstacle::OwnMemory).or(blocked_by) {
-                let is_listed = session.replicator.is_listed();
-                let bytes = resources.stores.capacity(0).used;
+                let offset = session.replicator.progress().offset;
+                let blockage = Blockage::observe(self.blockage, offset, primary_bytes);
+                self.blockage = Some(blockage);
 
-                self.resolve(
-                    session,
-                    BlockedCopy { obstacle, is_listed, bytes, primary_bytes },
-                    now,
-                );
+                let copy = BlockedCopy {
+                    obstacle,
+                    is_listed: session.replicator.has_listed_copy(),
+                    capacity,
+                    primary_bytes,
+                    peak_bytes: blockage.peak_bytes,
+                };
+                self.resolve(session, copy, now);
             }
         }
 
@@ -222,18 +251,23 @@ impl MemoryGuard {
         match copy.remedy() {
             // The fault makes the primary remove this replica, if the set can spare it.
             Remedy::Wait => session.report_fault(AWAITS_MEMORY.into(), now),
-            Remedy::Replace if session.replicator.drop_copy() => {
-                tracing::warn!(
-                    "most keys were deleted while this replica lacked memory; it resyncs"
-                );
-                session.fault.take_if(|fault| fault.reason == AWAITS_MEMORY);
-                self.is_overrun = false;
+            Remedy::Replace => {
+                if session.replicator.drop_copy() {
+                    tracing::warn!(
+                        "most keys were deleted while this replica lacked memory; it resyncs"
+                    );
+                    session.fault.take_if(|fault| fault.reason == AWAITS_MEMORY);
+                    self.is_overrun = false;
+                }
             }
-            Remedy::Drop if session.replicator.drop_copy() => {
-                tracing::warn!("this replica's memory is used up; it drops its copy of the keys");
-                self.dropped = Some(DroppedCopy { at: now, primary_bytes: copy.primary_bytes });
+            Remedy::Drop => {
+                if session.replicator.drop_copy() {
+                    tracing::warn!(
+                        "this replica's memory is used up; it drops its copy of the keys"
+                    );
+                    self.dropped = Some(DroppedCopy { at: now, primary_bytes: copy.primary_bytes });
+                }
             }
-            Remedy::Replace | Remedy::Drop => {}
         }
     }
 
@@ -257,7 +291,7 @@ impl MemoryGuard {
             keys,
             are_keys_growing: keys > previous_keys,
             ceiling,
-            is_listed: session.replicator.is_listed(),
+            is_listed: session.replicator.has_listed_copy(),
             other_ceiling: session.replicator.roomiest_replica().map(|room| room.key_ceiling),
         })
     }
@@ -287,18 +321,55 @@ mod tests {
         assert!(stopped.is_overrun(true) && !stopped.is_overrun(false));
     }
 
+    /// The remedy of a needed copy, once the primary has reported `sizes` during one blockage.
+    fn remedy_after(sizes: &[u64]) -> Remedy {
+        let observe = |previous, bytes: &u64| Some(Blockage::observe(previous, Some(7), *bytes));
+        let blockage = sizes.iter().fold(None, observe).unwrap();
+
+        let copy = BlockedCopy {
+            obstacle: Obstacle::OwnMemory,
+            is_listed: true,
+            capacity: 100_000,
+            primary_bytes: *sizes.last().unwrap(),
+            peak_bytes: blockage.peak_bytes,
+        };
+        copy.remedy()
+    }
+
     #[test]
-    fn a_copy_is_dropped_only_after_its_removal_and_never_for_other_processes() {
-        let remedies = |primary_bytes| {
-            [Obstacle::OwnMemory, Obstacle::OtherProcesses].map(|obstacle| {
-                [true, false].map(|is_listed| {
-                    BlockedCopy { obstacle, is_listed, bytes: 100 << 20, primary_bytes }.remedy()
-                })
-            })
+    fn a_needed_copy_is_replaced_only_after_most_keys_are_deleted_and_the_rest_fits() {
+        assert_eq!(remedy_after(&[1]), Remedy::Wait);
+        assert_eq!(remedy_after(&[900, 900]), Remedy::Wait);
+        assert_eq!(remedy_after(&[900, 451]), Remedy::Wait);
+        assert_eq!(remedy_after(&[140_000, 60_000]), Remedy::Wait);
+
+        assert_eq!(remedy_after(&[900, 700, 450]), Remedy::Replace);
+        assert_eq!(remedy_after(&[140_000, 50_000]), Remedy::Replace);
+        assert_eq!(remedy_after(&[0]), Remedy::Replace, "emptied before the blockage was noticed");
+    }
+
+    #[test]
+    fn deletions_before_a_blockage_do_not_count() {
+        let earlier = Blockage::observe(None, Some(7), 900);
+
+        assert_eq!(Blockage::observe(Some(earlier), Some(8), 100).peak_bytes, 100);
+    }
+
+    #[test]
+    fn a_spare_or_partial_copy_is_dropped_unless_other_processes_hold_the_memory() {
+        let remedy = |obstacle| {
+            let copy = BlockedCopy {
+                obstacle,
+                is_listed: false,
+                capacity: 100,
+                primary_bytes: 40,
+                peak_bytes: 40,
+            };
+            copy.remedy()
         };
 
-        assert_eq!(remedies(60 << 20), [[Remedy::Wait, Remedy::Drop], [Remedy::Wait; 2]]);
-        assert_eq!(remedies(50 << 20), [[Remedy::Replace, Remedy::Drop], [Remedy::Replace; 2]]);
+        assert_eq!(remedy(Obstacle::OwnMemory), Remedy::Drop);
+        assert_eq!(remedy(Obstacle::OtherProcesses), Remedy::Wait);
     }
 
     #[test]

@@ -218,6 +218,8 @@ pub(crate) struct Shared {
     /// Whether the replicas, or the target of a slot migration, lag so far behind that clients
     /// which write must pause.
     pub(crate) is_behind: AtomicBool,
+    /// Whether commands that only remove data are exempt from that pause.
+    pub(crate) admits_removals: AtomicBool,
     /// Whether the primary is about to hand over, or to change its role in a pair of regions, and
     /// waits until the shards have drained their clients.
     pub(crate) drains_clients: AtomicBool,
@@ -319,6 +321,7 @@ impl ThreadPorts {
             lease_until: AtomicU64::new(0),
             first_unconfirmed: AtomicU64::new(0),
             is_behind: AtomicBool::new(false),
+            admits_removals: AtomicBool::new(false),
             drains_clients: AtomicBool::new(false),
             unanswered_clients: AtomicU64::new(0),
             confirmed_by_replicas: Arc::default(),

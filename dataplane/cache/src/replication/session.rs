@@ -4,6 +4,7 @@
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use replication::standby::Access;
 use replication::{
@@ -521,6 +522,7 @@ impl Session {
         let confirmed = &node.stores.shared.confirmed_by_replicas;
         confirmed.received.set(in_sync().filter_map(|replica| position(replica.confirmed?)));
         confirmed.durable.set(in_sync().filter_map(|replica| position(replica.durable?)));
+        node.stores.shared.admits_removals.store(gate.admits_removals, Ordering::Relaxed);
         node.stores.set_gate(gate.lease_until, unconfirmed, gate.is_behind);
         let lease = GateLease::new(self.replicator.read_lease(), anchor);
         if node.stores.reads.publish(lease, self.replicator.is_in_sync()) {

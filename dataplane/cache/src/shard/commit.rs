@@ -98,6 +98,8 @@ pub(super) struct Commit {
     closing: bool,
     /// Whether clients that write have to wait until the disk has caught up.
     pub(super) behind: bool,
+    /// Whether commands that only remove data are exempt from `behind`.
+    pub(super) admits_removals: bool,
     /// The time since which the disk has been rejecting writes.
     refused_since: Option<Nanos>,
     /// Whether replies have stopped waiting for the failed disk.
@@ -305,6 +307,11 @@ impl<D: Driver> Context<'_, D> {
     #[inline]
     pub(crate) fn is_journal_behind(&self) -> bool {
         self.commit.behind
+    }
+
+    /// Whether even clients that only remove data must wait.
+    pub(crate) fn holds_removals(&self) -> bool {
+        self.commit.behind && !self.commit.admits_removals
     }
 
     /// Advances a running snapshot or full resync by one step, and writes a requested marker of

@@ -341,6 +341,11 @@ impl ShardMember {
         self.buffer.is_some() || self.port.shared.is_behind.load(Ordering::Relaxed)
     }
 
+    /// Whether commands that only remove data are exempt from [`Self::is_behind`].
+    pub(super) fn admits_removals(&self) -> bool {
+        self.buffer.is_none() && self.port.shared.admits_removals.load(Ordering::Relaxed)
+    }
+
     /// Whether replication allows a reply to be sent: the primary's lease is valid, and replicas
     /// have confirmed all writes up to `end`, the stream position when the reply was built.
     pub(super) fn is_open_for(&self, end: Position) -> bool {

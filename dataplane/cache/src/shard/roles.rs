@@ -140,7 +140,9 @@ impl CacheServer {
             self.shard.availability = Availability::Open;
         }
         let is_behind = member.mode == Mode::Primary && member.is_behind();
-        self.commit.behind = is_behind || has_journal && self.commit.behind;
+        let is_journal_behind = has_journal && self.commit.behind;
+        self.commit.admits_removals = is_behind && !is_journal_behind && member.admits_removals();
+        self.commit.behind = is_behind || is_journal_behind;
         self.follow_slots(driver);
     }
 

@@ -145,7 +145,9 @@ impl CacheServer {
     pub(super) fn follow_slots(&mut self, driver: &mut impl Driver) {
         let Some(member) = &self.commit.member else { return };
         let flags = member.port.flags();
-        flags.used_bytes.store(self.shard.memory_used() as u64, Ordering::Relaxed);
+        // A blocked replica infers deletions from this, so requests and empty tables do not count.
+        let key_bytes = if self.shard.store.has_keys() { self.shard.memory_for_limit() } else { 0 };
+        flags.used_bytes.store(key_bytes, Ordering::Relaxed);
         flags.has_dumps.store(self.shard.store.has_dumps(), Ordering::Relaxed);
         let Some(directive) = &member.slots.directive else { return };
         let (generation, plan, was_settled) =

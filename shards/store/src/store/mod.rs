@@ -602,6 +602,11 @@ impl Store {
         self.database(db).len()
     }
 
+    /// Whether any database has a key, which may have expired.
+    pub fn has_keys(&self) -> bool {
+        self.dbs.iter().any(|db| db.len() > 0)
+    }
+
     /// Number of keys with an expiry in a database.
     pub fn expires(&self, db: DbId) -> usize {
         self.database(db).expires()

@@ -10,7 +10,7 @@ use support::memory_group::MemoryGroup;
 use support::{Client, Node, Options, Value, eventually, http, resp};
 
 use super::standby::{ALONE, link};
-use super::{Cluster, StopOnDrop, apply_until, isolated, try_call};
+use super::{Cluster, Signal, StopOnDrop, apply_until, call, isolated, run_with, try_call};
 
 const SOON: Duration = Duration::from_secs(120);
 
@@ -94,6 +94,62 @@ fn a_roomy_primary_refuses_the_long_values_that_its_replicas_cannot_hold() {
 
         expect_three_copies(&cluster, &groups);
         assert!(cluster.node(1).metric("corelane_keys") > 0.0);
+    });
+}
+
+#[test]
+#[ignore = "all: needs root"]
+fn a_needed_replica_keeps_its_copy_behind_a_long_write_until_flushall() {
+    isolated(|| {
+        let groups = [512; 3].map(MemoryGroup::new);
+        let mut cluster = start_cluster("stuck-write", &groups);
+        cluster.replicate("replicas: 2");
+
+        let first = cluster.wait_until_in_sync();
+        let needed = (first + 1) % 3;
+        cluster.stop((first + 2) % 3, Signal::KILL);
+
+        let primary = cluster.node(first);
+        let replica = cluster.node(needed);
+        call(primary, "SET kept 1");
+        expect(&groups, "the replica has the key", || replica.metric("corelane_keys") > 0.0);
+
+        // The primary must admit the write before it learns that the replica has no room for it.
+        let request = resp::request(&["SET", "long", &"v".repeat(70_000_000)]);
+        let (head, tail) = request.split_at(request.len() - 2);
+        let mut writer = Client::try_connect(primary.resp).expect("a connection");
+        writer.stream.write_all(head).expect("the primary reads");
+
+        replica.signal(Signal::STOP);
+        writer.stream.write_all(tail).expect("the primary reads");
+        expect(&groups, "the primary has the value", || primary.metric("corelane_keys") > 1.0);
+
+        // A node reads its limit once a second.
+        groups[needed].lower_limit(128);
+        std::thread::sleep(Duration::from_secs(1));
+        replica.signal(Signal::CONT);
+
+        expect(&groups, "the replica waits for memory", || {
+            format!("{:?}", run_with(replica.admin, &["status"], "")).contains("keeps its copy")
+        });
+        assert!(replica.metric("corelane_keys") > 0.0);
+        assert!(!replica.output().contains("most keys were deleted"));
+
+        // Replies wait for the replica, and the first removal must not hold up the second.
+        let mut remover = Client::try_connect(primary.resp).expect("a connection");
+        let keys = primary.metric("corelane_keys");
+        remover.stream.write_all(&resp::request(&["DEL", "kept"])).expect("the primary reads");
+        expect(&groups, "a key is deleted", || primary.metric("corelane_keys") < keys);
+
+        remover.stream.write_all(&resp::request(&["FLUSHALL"])).expect("the primary reads");
+        expect(&groups, "the replica resyncs", || {
+            replica.output().contains("most keys were deleted")
+        });
+
+        expect(&groups, "writes return", || {
+            try_call(primary.resp, "SET last 1") == Some(Value::ok())
+        });
+        assert_eq!(call(primary, "DBSIZE"), Value::Int(1));
     });
 }
 

@@ -62,8 +62,8 @@ impl RespServer {
         recv_buffer: RecvBuffer,
     ) -> io::Result<()> {
         self.stats.received_bytes.add(recv_buffer.len() as u64);
-        let holds_removals = cx.is_journal_behind();
-        let behind = holds_removals || self.eviction.is_behind();
+        let holds_removals = cx.holds_removals();
+        let behind = cx.is_journal_behind() || self.eviction.is_behind();
         loop {
             let Some(conn) = self.conns.get(key) else { return Ok(()) };
             if conn.closing.is_some() {
@@ -239,8 +239,8 @@ impl RespServer {
         cx: &mut Context<'_, D>,
         key: ConnKey,
     ) -> io::Result<()> {
-        let holds_removals = cx.is_journal_behind();
-        let behind = holds_removals || self.eviction.is_behind();
+        let holds_removals = cx.holds_removals();
+        let behind = cx.is_journal_behind() || self.eviction.is_behind();
         loop {
             let Some(conn) = self.conns.get(key) else { return Ok(()) };
             conn.waiting = false;

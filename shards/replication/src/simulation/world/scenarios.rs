@@ -359,3 +359,59 @@ fn the_roomiest_replica_that_is_in_sync_bounds_the_keys() {
     assert_eq!(bound(&world), Some(1_000));
     assert!(world.machines[1].process.as_ref().unwrap().replicator.is_listed());
 }
+
+impl World {
+    fn replicator(&mut self, node: usize) -> &mut crate::Replicator {
+        &mut self.machines[node].process.as_mut().unwrap().replicator
+    }
+
+    /// Creates a set that needs its replica on node 1, which reports a fault.
+    fn with_faulted_needed_replica() -> Self {
+        let mut world = Self::formed(2, Acknowledge::Replicas, 3);
+        world.crash_for_good(2);
+        world.run_until(false, |world| world.map().sets[0].in_sync.len() == 2);
+        assert!(!world.replicator(0).gate().admits_removals);
+
+        world.machines[1].unhealthy_until = usize::MAX;
+        world.machines[1].process.as_mut().unwrap().health = Health::Faulted;
+        world.run_for(false, 500);
+        world
+    }
+}
+
+#[test]
+fn removals_pass_the_writes_that_wait_for_a_faulted_replica() {
+    let mut world = World::with_faulted_needed_replica();
+    world.channels.entry((0, 1)).or_default().blocked_until[1] = usize::MAX;
+
+    for element in 0..4_000 {
+        let Machine { process, disk, .. } = &mut world.machines[0];
+        let process = process.as_mut().unwrap();
+        process.execute(disk, &world.checker, 0, Some(1_000_000 + element)).unwrap();
+
+        if element % 100 == 0 {
+            world.run_for(false, STEP);
+        }
+    }
+
+    let gate = world.replicator(0).gate();
+    assert!(gate.is_behind, "other writes must not grow the backlog");
+    assert!(gate.admits_removals);
+}
+
+#[test]
+fn a_listed_replica_without_a_copy_can_give_up_its_resync() {
+    let mut world = World::with_faulted_needed_replica();
+    assert!(world.replicator(1).has_listed_copy());
+
+    assert!(world.replicator(1).drop_copy());
+    world.run_for(false, 4_000);
+
+    let replica = world.replicator(1);
+    assert!(replica.is_listed() && !replica.has_listed_copy());
+    assert_eq!(replica.serving_primary(), None);
+    assert!(replica.drop_copy());
+
+    world.machines[1].unhealthy_until = 0;
+    world.run_until(false, |world| world.has_keys(1));
+}
