@@ -106,6 +106,38 @@ fn a_paused_client_whose_input_does_not_fit_gets_the_replies_of_its_writes() {
 }
 
 #[test]
+fn a_transaction_does_not_remove_what_it_could_not_read() {
+    // With several shards, the transaction runs in a group, or with locks if it watches a key.
+    for (shards, watch) in [(1, ""), (3, ""), (3, "WATCH w\r\n")] {
+        let mut scene = Scene::new(shards);
+        let client = scene.connect();
+
+        for key in ["a", "b", "c"] {
+            scene.ask(client, &format!("RPUSH {key} {}\r\n", "v".repeat(20_000)).repeat(40));
+
+            let take_all = format!("{watch}MULTI\r\nLRANGE {key} 0 -1\r\nDEL {key}\r\nEXEC\r\n");
+            let replies = with_source(no_room, || scene.ask(client, &take_all));
+            assert_eq!(replies.matches("-OOM").count(), 2, "{replies:.200}");
+            assert_eq!(scene.ask(client, &format!("LLEN {key}\r\n")), ":40\r\n");
+        }
+    }
+}
+
+#[test]
+fn a_write_on_several_shards_is_not_torn_by_a_refused_read() {
+    for watch in ["", "WATCH w\r\n"] {
+        let mut scene = Scene::new(3);
+        let client = scene.connect();
+        scene.ask(client, &format!("RPUSH l {}\r\n", "v".repeat(20_000)).repeat(40));
+        scene.ask(client, "MSET a 1 b 1 c 1\r\n");
+
+        let transaction = format!("{watch}MULTI\r\nLRANGE l 0 -1\r\nDEL a b c\r\nEXEC\r\n");
+        let replies = with_source(no_room, || scene.ask(client, &transaction));
+        assert!(replies.contains("-OOM") && replies.ends_with(":3\r\n"), "{replies:.200}");
+    }
+}
+
+#[test]
 fn an_incomplete_request_is_refused_unless_it_is_short() {
     let mut scene = Scene::new(1);
     let client = scene.connect();

@@ -4,8 +4,8 @@
 //! would stay resident after it is freed. Unsafe because it calls glibc.
 #![allow(unsafe_code)]
 
-/// Releases free heap memory. Takes milliseconds and blocks other allocations, so it must not run
-/// on a shard's thread.
+/// Releases free heap memory. Takes milliseconds and blocks other allocations, so a shard's
+/// thread calls it only to save a script that has written.
 pub fn trim_heap() {
     // SAFETY: has no conditions; it touches only what is free, under the allocator's own locks.
     #[cfg(target_env = "gnu")]

@@ -37,7 +37,6 @@ pub(crate) fn run_sub_command(
 ) -> Started {
     base::spend(COMMAND_NS);
 
-    let whole = options.uninterrupted;
     let mut reply = Reply::new(session.protocol);
     reply.recipient = options.recipient;
 
@@ -50,7 +49,7 @@ pub(crate) fn run_sub_command(
         now,
         reply: &mut reply,
         flow: Flow::Done,
-        in_exec: whole,
+        in_exec: options.uninterrupted,
         resumed: false,
         counted: false,
     };
@@ -63,7 +62,7 @@ pub(crate) fn run_sub_command(
     let len = reply.bytes.len();
     let has_room = || {
         room::take(len)
-            || whole && room::with_reserve(|| room::take(len))
+            || options.uninterrupted && room::with_reserve(|| room::take(len))
             || options.recipient.may_complete(len, len)
     };
     if len >= MIN_ASKING_REPLY_BYTES && spec.flags.has(Flags::READONLY) && !has_room() {

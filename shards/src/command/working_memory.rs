@@ -267,7 +267,11 @@ impl Reply {
         let lines: usize = store::pace::pieces(&self.bytes).map(count_lines).sum();
         let bytes = self.bytes.len() + lines / LINES_PER_ELEMENT * ELEMENT_BYTES;
 
-        ask(bytes)
+        // An error would end the script, and lose the elements that it has removed.
+        let is_exempt = || {
+            self.recipient == Recipient::WritingScript && self.recipient.may_overdraw(bytes, bytes)
+        };
+        if bytes < STEP_BYTES || is_exempt() { Ok(()) } else { ask(bytes) }
     }
 
     /// Asks for the room to append one element of `len` bytes, before its command removes it. The

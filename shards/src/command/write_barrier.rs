@@ -15,7 +15,7 @@ use super::{
     Args, CommandError, CommandSpec, Flags, Group, RequestPolicy, reach_of, resolve, sort,
 };
 use crate::reply::{Mark, Reply};
-use crate::script::{NO_MEMORY, Reach, Scripts};
+use crate::script::{NO_ROOM_SUFFIX, Reach, Scripts};
 
 /// The keys that one command of a transaction uses, in any database.
 #[derive(Debug)]
@@ -47,12 +47,21 @@ impl KeyUse {
         // DEL, EXISTS and MSET return no data, and SET or RPUSH fail only for what they add.
         let passes_no_data = matches!(spec.request_policy, RequestPolicy::Sum | RequestPolicy::All)
             || spec.flags.has(Flags::DENYOOM) && spec.keys.is_single();
+        // Nor do HDEL, EXPIRE or LLEN, whose key specifications lack `access`.
+        let accesses_data = spec.request_policy == RequestPolicy::Script
+            || spec.key_access.is_empty()
+            || spec.key_access.iter().any(|flags| flags.contains("access"));
 
         Self {
             hashes: (!uses_any_key).then(hashes),
-            reads: uses_data && !passes_no_data,
+            reads: uses_data && accesses_data && !passes_no_data,
             writes: spec.may_write(),
         }
+    }
+
+    /// The hashes of the keys whose data the command reads. `None` if it may read any key.
+    pub(crate) fn read_keys(&self) -> Option<&[u64]> {
+        if self.reads { self.hashes.as_deref() } else { Some(&[]) }
     }
 }
 
@@ -124,12 +133,12 @@ impl WriteBarrier {
 }
 
 /// Whether the `error` of a command says that its memory has ended. That of `maxmemory` does not count,
-/// since Redis continues the transaction after it.
+/// since Redis continues the transaction after it. Nor does that of `script-memory-limit`.
 #[cold]
 pub(crate) fn is_lack_of_memory(spec: &CommandSpec, error: &[u8]) -> bool {
     let is_script = spec.request_policy == RequestPolicy::Script;
 
     error.starts_with(CommandError::NO_ROOM.as_bytes())
         || error.starts_with(CommandError::System.text().as_bytes())
-        || is_script && memmem::find(error, NO_MEMORY.as_bytes()).is_some()
+        || is_script && memmem::find(error, NO_ROOM_SUFFIX.as_bytes()).is_some()
 }

@@ -216,6 +216,8 @@ pub struct MultiShardOp {
     isolation: Isolation,
     reservation: Reservation,
     barrier: Option<Box<SharedBarrier>>,
+    /// The index of the first command of the current stage. All earlier ones have their replies.
+    stage_start: usize,
 }
 
 /// The shard state that an operation needs to run scripts.
@@ -408,6 +410,7 @@ impl MultiShardOp {
             isolation,
             reservation: start.reservation.cloned().unwrap_or_default(),
             barrier: None,
+            stage_start: 0,
             client: ClientInfo::of(session),
             grouped,
             changes: Records::default(),
@@ -591,6 +594,7 @@ impl MultiShardOp {
     /// Starts the next commands, up to and including the first one that needs several round trips
     /// to the shards. A write that the barrier delays also ends the stage.
     fn begin_stage(&mut self) -> Stage {
+        self.stage_start = self.started;
         if let Some(barrier) = &mut self.barrier {
             barrier.begin_stage();
         }
@@ -633,7 +637,7 @@ impl MultiShardOp {
     /// stage.
     fn collect(&mut self) -> Stage {
         let mut stage = Vec::new();
-        for n in 0..self.started {
+        for n in self.stage_start..self.started {
             if self.replies[n].is_empty() {
                 continue;
             }

@@ -5,6 +5,8 @@
 
 #![forbid(unsafe_code)]
 
+use std::collections::BTreeMap;
+
 use base::room::{self, AMPLE_BYTES, Need};
 use store::pace;
 
@@ -20,7 +22,8 @@ use crate::script::{Reach, Scripts};
 /// The commands of a transaction.
 type Queue = [(&'static CommandSpec, OwnedArgs)];
 
-/// The keys of the reads that have been sent, but have no reply yet.
+/// The keys of the reads that have been sent, but have no reply yet. Each [`WriteBarrier`] serves as a
+/// plain set of keys.
 #[derive(Debug, Default)]
 struct PendingReads {
     on_one_shard: WriteBarrier,
@@ -45,28 +48,54 @@ impl PendingReads {
 /// Whether a transaction cannot run in the one step of a group, since a write depends on a read
 /// that may lack room.
 pub fn needs_shared_barrier(shard: &Shard, queue: &Queue) -> bool {
-    /// A reply is rarely larger than this multiple of its keys' memory.
-    const REPLY_FACTOR: u64 = 2;
-
     let spans_shards = |spec: &CommandSpec, args: &Args<'_>| {
         !spec.keys.is_single() && home_of_keys(shard.partition, spec, args).is_none()
     };
-    let is_room_ample = || {
-        room::left(Need::Work) as u64 > AMPLE_BYTES + REPLY_FACTOR * shard.node_memory_estimate()
-    };
     if shard.partition.key_shards() == 1
         || !pace::each(queue).any(|(spec, args)| spans_shards(spec, &args.as_args()))
-        || is_room_ample()
     {
         return false;
     }
 
     let mut pending = PendingReads::default();
-    pace::each(queue).any(|(spec, args)| {
+    let has_dependent_write = pace::each(queue).any(|(spec, args)| {
         let args = args.as_args();
 
         !pending.try_add(&KeyUse::of(spec, &args, || Reach::Anything), spans_shards(spec, &args))
-    })
+    });
+
+    has_dependent_write && !is_room_ample(shard, queue)
+}
+
+/// Whether [`AMPLE_BYTES`] would be left even if each read of `queue` returned all that the node stores.
+fn is_room_ample(shard: &Shard, queue: &Queue) -> bool {
+    /// A reply is rarely larger than this multiple of its keys' memory.
+    const REPLY_FACTOR: u64 = 2;
+
+    let spare = (room::left(Need::Work) as u64).saturating_sub(AMPLE_BYTES);
+    let copies = spare / (REPLY_FACTOR * shard.node_memory_estimate()).max(1);
+
+    copies > 0 && max_reads_of_one_key(queue).is_some_and(|reads| reads <= copies)
+}
+
+/// How often `queue` reads its most frequent key. `None` if the data does not bound a reply.
+fn max_reads_of_one_key(queue: &Queue) -> Option<u64> {
+    /// A negative count makes these commands repeat elements.
+    const REPEATING: [&str; 3] = ["hrandfield", "srandmember", "zrandmember"];
+
+    let mut reads = BTreeMap::new();
+    for (spec, args) in pace::each(queue) {
+        if REPEATING.contains(&spec.name) {
+            return None;
+        }
+
+        let command = KeyUse::of(spec, &args.as_args(), || Reach::Anything);
+        for &hash in pace::each(command.read_keys()?) {
+            *reads.entry(hash).or_insert(0) += 1;
+        }
+    }
+
+    Some(reads.into_values().max().unwrap_or(0))
 }
 
 /// The coordinator's barrier, which sees the replies of all shards.
@@ -74,7 +103,7 @@ pub fn needs_shared_barrier(shard: &Shard, queue: &Queue) -> bool {
 pub(super) struct SharedBarrier {
     /// The keys of each command of the transaction.
     commands: Vec<KeyUse>,
-    barrier: WriteBarrier,
+    protected: WriteBarrier,
     pending: PendingReads,
 }
 
@@ -98,7 +127,7 @@ impl SharedBarrier {
         };
         Some(Box::new(Self {
             commands: pace::each(queue).map(key_use).collect(),
-            barrier: WriteBarrier::default(),
+            protected: WriteBarrier::default(),
             pending: PendingReads::default(),
         }))
     }
@@ -115,11 +144,11 @@ impl SharedBarrier {
         if matches!(item, OpCommand::Done(..)) {
             return true;
         }
-        if !self.barrier.blocks(command) {
+        if !self.protected.blocks(command) {
             return self.pending.try_add(command, item.spans_shards());
         }
 
-        self.barrier.protect(command);
+        self.protected.protect(command);
         *item = OpCommand::Done(item.spec(), refused(&CommandError::NoRoom, protocol));
         true
     }
@@ -129,7 +158,7 @@ impl SharedBarrier {
         if let OpCommand::Done(spec, reply) = item
             && reply.error_since(Mark::START).is_some_and(|error| is_lack_of_memory(spec, error))
         {
-            self.barrier.protect(&self.commands[index]);
+            self.protected.protect(&self.commands[index]);
         }
     }
 }

@@ -605,6 +605,7 @@ pub(super) unsafe extern "C-unwind" fn run(lua: *mut lua_State) -> c_int {
             // The error is not `-OOM`, since the script may have written.
             let error = "ERR not enough memory for the script's result";
             (*current()).reply.replace_by_error(Mark::START, error);
+            (*current()).has_lacked_room = true;
         }
         0
     }

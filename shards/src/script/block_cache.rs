@@ -14,7 +14,7 @@ use std::ptr;
 use base::room::{self, Need, STEP_BYTES};
 use mlua::{Lua, ffi, lua_State};
 
-use super::engine::{NO_MEMORY, current, recipient};
+use super::engine::{NO_MEMORY, current, note_lack_of_room, recipient};
 use super::{large_result, steps};
 use crate::reply::{Recipient, small_work_bytes};
 
@@ -56,6 +56,36 @@ struct FreeLists {
     granted: usize,
     /// The part of `granted` from before the script's first write.
     granted_before_write: usize,
+    reclaims: Reclaims,
+}
+
+/// Limits the heap trims of one script, since each stalls the shard and other threads' allocations.
+#[derive(Default)]
+struct Reclaims {
+    /// The sum of the script's credits from which the heap may be trimmed again.
+    next_at: usize,
+    /// Whether the last trim has made room.
+    has_helped: bool,
+}
+
+impl Reclaims {
+    /// Finds room for `wanted` bytes of a script that has got `granted`, in the memory of the elements
+    /// that it has removed. `ask` tells whether there is room.
+    fn make_room(&mut self, granted: usize, wanted: usize, ask: impl Fn(Need) -> bool) -> bool {
+        // Between two trims that help, the script borrows from the unit that is kept for its completion.
+        if self.has_helped && granted.saturating_add(wanted) < self.next_at && ask(Need::Completion)
+        {
+            return true;
+        }
+        if !self.has_helped && granted < self.next_at {
+            return false;
+        }
+
+        room::reclaim();
+        self.next_at = granted.saturating_add(room::unit() / 2);
+        self.has_helped = ask(Need::Work);
+        self.has_helped
+    }
 }
 
 impl BlockCache {
@@ -75,6 +105,7 @@ impl BlockCache {
             credit: UNLIMITED,
             granted: 0,
             granted_before_write: 0,
+            reclaims: Reclaims::default(),
         };
         let lists = Box::into_raw(Box::new(lists));
         // SAFETY: the lists outlive their use, and either allocator can free the other's blocks.
@@ -90,6 +121,7 @@ impl BlockCache {
                 (*self.lists).credit = credit;
                 (*self.lists).granted = 0;
                 (*self.lists).granted_before_write = 0;
+                (*self.lists).reclaims = Reclaims::default();
             }
         };
 
@@ -119,20 +151,22 @@ impl FreeLists {
         let wanted = self.credit.unsigned_abs().saturating_add(STEP_BYTES);
         let total = self.granted.saturating_add(wanted);
 
-        let script = recipient();
+        let recipient = recipient();
         let ask = if bytes > STEP_BYTES { room::raise_claim } else { room::has };
         let need = if large_result::is_returning() { Need::Completion } else { Need::Work };
         let mut has_room = ask(need, wanted)
             || total <= small_work_bytes()
-            || script.may_complete(total - self.granted_before_write, wanted);
+            || recipient.may_complete(total - self.granted_before_write, wanted);
 
         // The elements that the script has removed may still occupy the heap.
-        if !has_room && script == Recipient::WritingScript {
-            room::reclaim();
-            has_room = ask(need, wanted);
+        if !has_room && recipient == Recipient::WritingScript {
+            has_room = self.reclaims.make_room(self.granted, wanted, |mark| {
+                ask(if need == Need::Completion { need } else { mark }, wanted)
+            });
         }
 
         if !has_room {
+            note_lack_of_room();
             if bytes >= MIN_REFUSED_BYTES {
                 self.credit += bytes as isize;
                 return false;
@@ -144,7 +178,7 @@ impl FreeLists {
             }
         }
 
-        if script != Recipient::WritingScript {
+        if recipient != Recipient::WritingScript {
             self.granted_before_write = total;
         }
         self.granted = total;
@@ -241,6 +275,15 @@ unsafe extern "C" fn allocate_uncached(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_trim_that_has_not_helped_is_not_repeated() {
+        let mut reclaims = Reclaims::default();
+        assert!(!reclaims.make_room(0, STEP_BYTES, |_| false));
+
+        assert!(!reclaims.make_room(STEP_BYTES, STEP_BYTES, |_| true));
+        assert!(reclaims.make_room(room::unit() / 2, STEP_BYTES, |_| true));
+    }
 
     #[test]
     fn cached_blocks_do_not_count_against_the_memory_limit() {

@@ -103,6 +103,8 @@ pub(super) struct Exchange {
     pub(super) client_protocol: Protocol,
     /// The error with which to abort the script, once it has been killed.
     pub(super) killed: Option<Failure>,
+    /// Whether the node has had no room for an allocation or a command of the script.
+    pub(super) has_lacked_room: bool,
     /// The error from compiling a script or loading a library.
     pub(super) refused: Option<String>,
     /// Level and message of each pending `redis.log` line.
@@ -125,7 +127,9 @@ pub(super) struct Exchange {
 }
 
 /// The error of a script for which the node has no more memory. Lua has the same for its own limit.
-pub(crate) const NO_MEMORY: &str = "not enough memory";
+pub(super) const NO_MEMORY: &str = "not enough memory";
+/// Ends the error of a script that has lacked room, and so tells it from Lua's and the script's own.
+pub(crate) const NO_ROOM_SUFFIX: &str = " (the node's memory limit left the script no room)";
 
 /// Maximum command errors recorded per script, which may loop on a failing call for minutes.
 const MAX_ERRORS: usize = 10_000;
@@ -141,9 +145,25 @@ pub(super) fn is_too_large(bytes: usize) -> bool {
 pub(super) fn lacks_room_for_copy(bytes: usize) -> bool {
     const MIN_BYTES: usize = 1 << 20;
 
-    bytes >= MIN_BYTES
+    let lacks_room = bytes >= MIN_BYTES
         && !room::raise_claim(Need::Work, bytes)
-        && !recipient().may_overdraw(bytes, bytes)
+        && !recipient().may_overdraw(bytes, bytes);
+
+    if lacks_room {
+        note_lack_of_room();
+    }
+    lacks_room
+}
+
+/// Records that the node has had no room for the running script.
+#[cold]
+pub(super) fn note_lack_of_room() {
+    let exchange = current();
+
+    if !exchange.is_null() {
+        // SAFETY: a script runs if there is an exchange, so its host is suspended.
+        unsafe { (*exchange).has_lacked_room = true };
+    }
 }
 
 /// The running script as the reader of replies, which tells whether it has written.
@@ -153,6 +173,19 @@ pub(super) fn recipient() -> Recipient {
 }
 
 impl Exchange {
+    /// Appends [`NO_ROOM_SUFFIX`] to the script's reply if that is an error other than `-OOM`.
+    #[cold]
+    fn mark_error_as_lack_of_room(&mut self) {
+        let Some(error) = self.reply.bytes.strip_prefix(b"-") else { return };
+        if error.starts_with(CommandError::NO_ROOM.as_bytes()) {
+            return;
+        }
+
+        let marked = [error.trim_ascii_end(), NO_ROOM_SUFFIX.as_bytes()].concat();
+        self.reply.clear();
+        self.reply.error(&marked);
+    }
+
     /// Forgets all that the previous script of the Lua filter has left.
     pub(super) fn reset_for_filter(&mut self, seed: u64) {
         self.killed = None;
@@ -263,6 +296,7 @@ impl Engine {
             call: OwnedArgs::of(&[]),
             reply: Reply::default(),
             large_result: None,
+            has_lacked_room: false,
             protocol: Protocol::Resp2,
             client_protocol: Protocol::Resp2,
             killed: None,
@@ -361,6 +395,7 @@ impl Engine {
         exchange.keys = keys;
         (exchange.protocol, exchange.client_protocol) = (Protocol::Resp2, protocol);
         exchange.killed = None;
+        exchange.has_lacked_room = false;
         exchange.reply.recipient = Recipient::Script;
         exchange.json = json::Options::default();
         exchange.errors.clear();
@@ -429,6 +464,9 @@ fn serve() {
                     exchange.reply.clear();
                     exchange.reply.error(reason.as_bytes());
                     exchange.errors.push(reason.into_bytes());
+                }
+                if exchange.has_lacked_room {
+                    exchange.mark_error_as_lack_of_room();
                 }
             }
             (_, None) => {}

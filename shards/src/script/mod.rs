@@ -47,7 +47,7 @@ use std::sync::Arc;
 pub use caller::Caller;
 pub(crate) use caller::ScriptEvent;
 pub use engine::DEFAULT_MEMORY_LIMIT;
-pub(crate) use engine::NO_MEMORY;
+pub(crate) use engine::NO_ROOM_SUFFIX;
 pub use key_analysis::Reach;
 pub(crate) use library::{Libraries, read_metadata};
 pub(crate) use run::check_function_key_count;

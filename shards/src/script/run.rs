@@ -306,6 +306,8 @@ impl ScriptRun {
 
         // `-OOM` would tell the client that nothing has been written.
         if text == CommandError::NO_ROOM.as_bytes() {
+            exchange.has_lacked_room = true;
+
             let call = exchange.call.as_args();
             let is_write = lookup(call.at(0)).is_some_and(|spec| spec.flags.has(Flags::WRITE));
             if self.writes > u32::from(is_write) {
@@ -378,6 +380,7 @@ impl ScriptRun {
             }
             // Any first write, such as a pop, commits the node to the rest of the script.
             if limits.no_room && writes && room::is_exhausted() {
+                engine.exchange().has_lacked_room = true;
                 return Err(CommandError::NO_ROOM.into());
             }
         }
@@ -390,12 +393,14 @@ impl ScriptRun {
                 && !room::has(room::Need::Work, copied)
                 && !recipient.may_overdraw(self.written_bytes, copied)
             {
+                engine.exchange().has_lacked_room = true;
                 return Err(format!("ERR {NO_MEMORY}"));
             }
             // The reserve of a replica has room for the writes of a smaller script.
             if WRITE_COPIES * self.written_bytes > limits.replica_room
                 && self.written_bytes > room::unit()
             {
+                engine.exchange().has_lacked_room = true;
                 return Err(format!("ERR {NO_MEMORY}"));
             }
         }

@@ -18,8 +18,8 @@ use super::pubsub;
 use crate::command::working_memory::{limit_queued_reply, with_room_of};
 use crate::command::{
     Args, Availability, COMMAND_NS, CommandError, CommandSpec, Context, Flags, Flow, Group, Shard,
-    WriteBarrier, access, count_rejected, databases, execute, execute_observed, observers,
-    select_of,
+    WriteBarrier, access, count_error_in_transaction, databases, execute, execute_observed,
+    observers, select_of,
 };
 
 type Done = Result<(), CommandError>;
@@ -253,7 +253,7 @@ pub(crate) fn exec(c: &mut Context<'_>) -> Done {
         let args = args.as_args();
         let mark = c.reply.mark();
         if barrier.refuses(&c.shard.scripts, spec, &args) {
-            count_rejected(c.shard, spec, CommandError::NO_ROOM);
+            count_error_in_transaction(c.shard, spec, CommandError::NO_ROOM.as_bytes());
             c.reply.error(CommandError::NO_ROOM.as_bytes());
             barrier.note(&c.shard.scripts, spec, &args, c.reply, mark);
             continue;

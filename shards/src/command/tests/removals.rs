@@ -183,3 +183,49 @@ fn only_a_small_script_takes_the_last_unit() {
 
     assert_eq!(with_source(|| room_of(UNIT), || [UNIT / 4, UNIT / 2].map(may_add)), [true, false]);
 }
+
+#[test]
+fn a_small_script_that_has_popped_may_read_many_fields() {
+    thread_local! {
+        static NEXT_FREE: Cell<usize> = const { Cell::new(4 * UNIT) };
+    }
+
+    let mut client = Client::new(Settings::default());
+    client.run_line("RPUSH queue job");
+    (0..1_000).for_each(|n| _ = client.run_line(&format!("HSET hash {n} value")));
+
+    let script = eval(
+        "local job = redis.call('lpop', KEYS[1]) \
+         local fields = {} for i = 1, 1000 do fields[i] = i - 1 end \
+         return job .. #redis.call('hmget', 'hash', unpack(fields))",
+    );
+    client.run_line("MULTI");
+    client.run_line(&script);
+
+    let only_at_first = || room_of(NEXT_FREE.replace(UNIT));
+    assert_eq!(with_source(only_at_first, || client.run_line("EXEC")), "*1 $7 job1000");
+}
+
+#[test]
+fn only_a_script_without_room_blocks_later_writes() {
+    let run = |script: &str, source: base::room::Source| {
+        let settings = Settings { script_memory_limit: 2 << 20, ..Settings::default() };
+        let mut client = Client::new(settings);
+        client.run_line("RPUSH queue job");
+
+        client.run_line("MULTI");
+        client.run_line(&eval(script));
+        client.run_line("DEL queue");
+        let replies = with_source(source, || client.run_line("EXEC"));
+        assert!(replies.starts_with("*2 -"), "{replies}");
+
+        client.run_line("LLEN queue")
+    };
+    let large = "return #string.rep('x', 2e7)";
+
+    assert_eq!(run("return redis.error_reply('not enough memory on host')", || None), ":0");
+    assert_eq!(run(large, || None), ":0");
+
+    assert_eq!(run(large, || room_of(2 * UNIT)), ":1");
+    assert_eq!(run("pcall(string.rep, 'x', 2e7) error('failed')", || room_of(2 * UNIT)), ":1");
+}
