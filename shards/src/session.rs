@@ -10,6 +10,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use base::room::{self, Need};
+
 pub use names::{TopicNames, Topics, WatchedKeys};
 pub use store::server_mode::ServerMode;
 
@@ -63,7 +65,7 @@ pub struct Transaction {
     pub bytes: usize,
     /// The part of `bytes` that consists of large values.
     pub large_value_bytes: usize,
-    /// The memory that the queued commands will keep outside the keys. Counted only near the node's limit.
+    /// The memory that the queued commands will keep outside the keys. Not counted with ample room.
     pub kept_bytes: usize,
     /// The database of the last queued SELECT.
     pub selected: Option<DbId>,
@@ -92,8 +94,13 @@ pub struct Labels {
 }
 
 impl Labels {
-    /// Maximum length of a label in a log, which may hold many copies of it.
-    pub(crate) const MAX_LOGGED_BYTES: usize = 1_024;
+    /// Maximum length of a label in a log entry. A log may hold many copies, so long ones need room.
+    pub(crate) fn max_logged_bytes(&self) -> usize {
+        const SHORT_BYTES: usize = 1_024;
+
+        let bytes = self.memory();
+        if bytes <= SHORT_BYTES || room::has(Need::Spare, bytes) { usize::MAX } else { SHORT_BYTES }
+    }
 
     pub(crate) fn memory(&self) -> usize {
         self.name.len() + self.library_name.len() + self.library_version.len()
@@ -101,7 +108,7 @@ impl Labels {
 
     /// The client's name for an entry of SLOWLOG or COMMANDLOG.
     pub fn logged_name(&self) -> Box<[u8]> {
-        self.name[..self.name.len().min(Self::MAX_LOGGED_BYTES)].into()
+        self.name[..self.name.len().min(self.max_logged_bytes())].into()
     }
 }
 
@@ -129,7 +136,8 @@ pub struct Session {
     pub transaction: Option<Box<Transaction>>,
     /// Watched keys with their databases.
     pub watched: WatchedKeys,
-    /// Whether a WATCH has lacked room since the last EXEC or UNWATCH, so that the transaction must fail.
+    /// Whether a WATCH has lacked room since the last EXEC, DISCARD, UNWATCH or RESET, so that the
+    /// transaction must fail.
     pub has_refused_watch: bool,
     /// Memory of the client's BCAST prefixes in its shard's tracking table, in bytes.
     pub prefix_bytes: usize,

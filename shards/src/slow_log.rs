@@ -153,7 +153,7 @@ pub(crate) fn is_secret(spec: &CommandSpec, args: &Args<'_>, n: usize) -> bool {
 /// Drops the oldest entries of a log, which are at its back, down to `max_len`. While the node is short
 /// of room, a log keeps only half a unit, which is at least the default length.
 pub(crate) fn trim_log<T>(entries: &mut VecDeque<T>, max_len: usize) {
-    /// Upper bound of an entry's memory.
+    /// The memory of a large entry. Only a long client name, which has asked for room, adds more.
     const ENTRY_BYTES: usize = 8 << 10;
 
     entries.truncate(max_len);

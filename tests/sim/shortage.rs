@@ -308,6 +308,24 @@ fn only_a_client_with_few_keys_may_block_without_room() {
 
             assert_eq!(scene.ask(producer, "RPUSH b x\r\n"), ":1\r\n");
             assert!(scene.read(consumer).ends_with("x\r\n"));
+
+            assert_eq!(scene.ask(producer, "RPUSH key70 y\r\n"), ":1\r\n");
+            assert!(scene.ask(consumer, &format!("BLPOP{keys} 0\r\n")).ends_with("y\r\n"));
+            assert!(scene.ask(producer, "INFO errorstats\r\n").contains("OOM:count=1\r\n"));
         });
     }
+}
+
+#[test]
+fn a_pipeline_runs_without_room_while_another_client_is_held() {
+    let mut scene = Scene::new(3);
+    let operator = scene.connect();
+    let slow_reader = scene.connect();
+    scene.ask(operator, &set("long", 2 * WINDOW_BYTES));
+
+    scene.limit_memory();
+    scene.send(slow_reader, "GET long\r\n");
+
+    let pipeline = "DEL a b c\r\nPING\r\nPING\r\n";
+    assert_eq!(with_source(no_room, || scene.ask(operator, pipeline)), ":0\r\n+PONG\r\n+PONG\r\n");
 }

@@ -220,10 +220,10 @@ pub fn caller_of(shard: &Shard, session: &Session) -> Option<Caller> {
         user: restricted_user(shard, session),
         databases: databases(shard, session),
         tracks_reads: shard.tracking.get(session.connection).is_some_and(Tracker::tracks_reads),
-        is_monitored: shard.observers.has_monitors(),
+        monitors: shard.observers.monitor_count(),
         expects_all_keys,
     };
-    (caller.user.is_some() || caller.tracks_reads || caller.is_monitored || expects_all_keys)
+    (caller.user.is_some() || caller.tracks_reads || caller.monitors > 0 || expects_all_keys)
         .then_some(caller)
 }
 

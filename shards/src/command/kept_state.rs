@@ -9,7 +9,8 @@
 use base::room::{self, Need, STEP_BYTES};
 use store::Section;
 
-use super::{Args, CommandSpec, Shard};
+use super::{Args, CommandError, CommandSpec, Shard};
+use crate::reply::Reply;
 use crate::session::Session;
 
 /// The name of the command that stands in for a WATCH which was discarded for lack of memory, like
@@ -50,8 +51,15 @@ pub fn kept_bytes(shard: &Shard, spec: &CommandSpec, args: &Args<'_>) -> usize {
 
 /// Whether a rule of ACL SETUSER only takes rights away, which must work on a full node.
 fn revokes(rule: &[u8]) -> bool {
-    const WORDS: [&[u8]; 6] =
-        [b"off", b"nocommands", b"reset", b"resetpass", b"resetkeys", b"resetchannels"];
+    const WORDS: [&[u8]; 7] = [
+        b"off",
+        b"nocommands",
+        b"reset",
+        b"resetpass",
+        b"resetkeys",
+        b"resetchannels",
+        b"clearselectors",
+    ];
 
     matches!(rule.first(), Some(b'<' | b'!' | b'-'))
         || WORDS.iter().any(|word| word.eq_ignore_ascii_case(rule))
@@ -82,6 +90,16 @@ pub fn has_room_to_block(shard: &Shard, args: &Args<'_>) -> bool {
         room::with_reserve(|| room::take(bytes))
     } else {
         room::has(Need::Buffer, bytes)
+    }
+}
+
+impl Shard {
+    /// Replies with `-OOM` to a command for whose state or copies there is no room, and counts that.
+    #[cold]
+    pub fn refuse_for_memory(&self, reply: &mut Reply) {
+        self.stats.refused_client_memory.add(1);
+        self.stats.count_error(CommandError::NO_ROOM);
+        reply.error(CommandError::NO_ROOM.as_bytes());
     }
 }
 

@@ -28,8 +28,8 @@ use crate::tracking::Tracker;
 const MAX_LINE_BYTES: usize = 1 << 20;
 /// A line of this length is shown whole even if the node has no room.
 const MIN_LINE_BYTES: usize = 4 << 10;
-/// The copies of a line that must fit into the node's room. Each monitor gets its own.
-const LINE_COPIES: usize = 64;
+/// The copies of a line on its way to the monitors, each of which gets another.
+const TRANSIT_COPIES: usize = 4;
 
 /// The node's MONITOR and CLIENT TRACKING clients, as known to this shard.
 #[derive(Debug, Default)]
@@ -38,6 +38,8 @@ pub struct Observers {
     pub monitors: BTreeSet<u64>,
     /// Other shards with monitors.
     pub monitoring_shards: Vec<ShardId>,
+    /// The number of monitors on other shards.
+    pub remote_monitors: usize,
     /// Other shards with tracking clients.
     pub tracking_shards: Vec<ShardId>,
 }
@@ -46,6 +48,11 @@ impl Observers {
     /// Whether any client of the node has sent MONITOR.
     pub fn has_monitors(&self) -> bool {
         !self.monitors.is_empty() || !self.monitoring_shards.is_empty()
+    }
+
+    /// The number of the node's clients that have sent MONITOR.
+    pub(crate) fn monitor_count(&self) -> usize {
+        self.monitors.len() + self.remote_monitors
     }
 }
 
@@ -142,13 +149,28 @@ pub(crate) fn cacheable_keys<'a>(
     keys.into_iter().flatten().map(move |n| args.at(n))
 }
 
-/// A command as MONITOR shows it; `None` if it is hidden.
-pub(crate) fn quote_command(spec: &CommandSpec, args: &Args<'_>) -> Option<Vec<u8>> {
+/// The length of a line for which the node has room, with a copy for each of the `monitors`.
+fn max_line_bytes(args: &Args<'_>, monitors: usize) -> usize {
+    // An escaped byte takes up to four, and each argument has a space and two quotes.
+    let quoted_bytes: usize = args.from(0).map(|arg| 4 * arg.len() + 3).sum();
+    if quoted_bytes <= MIN_LINE_BYTES {
+        return MAX_LINE_BYTES;
+    }
+
+    (room::left(Need::Buffer) / (TRANSIT_COPIES + monitors)).clamp(MIN_LINE_BYTES, MAX_LINE_BYTES)
+}
+
+/// A command as MONITOR shows it to this number of `monitors`; `None` if it is hidden.
+pub(crate) fn quote_command(
+    spec: &CommandSpec,
+    args: &Args<'_>,
+    monitors: usize,
+) -> Option<Vec<u8>> {
     if spec.flags.has(Flags::ADMIN) {
         return None;
     }
 
-    let max_bytes = (room::left(Need::Buffer) / LINE_COPIES).clamp(MIN_LINE_BYTES, MAX_LINE_BYTES);
+    let max_bytes = max_line_bytes(args, monitors);
     let mut line = Vec::new();
     for n in 0..args.len() {
         let arg = if is_secret(spec, args, n) { b"(redacted)" } else { args.at(n) };
@@ -181,7 +203,7 @@ pub(super) fn show(
     now: Now,
 ) {
     if shard.observers.has_monitors()
-        && let Some(command) = quote_command(spec, args)
+        && let Some(command) = quote_command(spec, args, shard.observers.monitor_count())
     {
         let source = match &session.labels().unix_socket {
             Some(path) => format!("unix:{path}"),

@@ -20,8 +20,8 @@ pub struct Caller {
     pub databases: u8,
     /// Whether the keys that the script reads are recorded for the client's CLIENT TRACKING.
     pub tracks_reads: bool,
-    /// Whether any client of the node is running MONITOR.
-    pub is_monitored: bool,
+    /// The number of the node's clients that are running MONITOR.
+    pub monitors: usize,
     /// Whether the client takes a sharded cache for one server, as on the proxy port.
     pub expects_all_keys: bool,
 }
@@ -79,9 +79,9 @@ impl Caller {
         db: DbId,
         events: &mut Vec<ScriptEvent>,
     ) {
-        if self.is_monitored {
-            events
-                .extend(quote_command(spec, args).map(|command| ScriptEvent::Called(db, command)));
+        if self.monitors > 0 {
+            let command = quote_command(spec, args, self.monitors);
+            events.extend(command.map(|command| ScriptEvent::Called(db, command)));
         }
         if self.tracks_reads {
             let keys = cacheable_keys(spec, args);

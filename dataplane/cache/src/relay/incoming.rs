@@ -176,10 +176,11 @@ impl Relay {
 
         // The other kinds are few, and each carries the commands of many clients.
         let is_one_client = matches!(kind, ClientKind::Redis | ClientKind::Memcached { .. });
-        let lacks_room = is_one_client && !crate::resp_server::has_room_for_clients(cx);
-        let max_clients = if lacks_room { 0 } else { cx.shard.settings.maxclients.into() };
+        let has_room = !is_one_client || crate::resp_server::admits_forwarded_client(cx);
+        let admit =
+            || cx.node[0].clients.of(Owner::Resp).admit(cx.shard.settings.maxclients.into());
 
-        let Some(id) = cx.node[0].clients.of(Owner::Resp).admit(max_clients) else {
+        let Some(id) = has_room.then(admit).flatten() else {
             cx.loop_stats().refused_clients.add(1);
             cx.driver.send(key, Payload::new(vec![TOO_MANY_CLIENTS], Vec::new()));
             self.add(key, State::Lingering, false, Some(cx.now.mono.after(LINGER)));

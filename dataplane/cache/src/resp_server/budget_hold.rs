@@ -97,17 +97,17 @@ impl BudgetHold {
         conn: &Conn,
         request: &Request<'_>,
     ) -> bool {
-        let held_from = match conn.pending_output() {
-            ..LONG_REPLY_BYTES => Hold::All,
-            _ if conn.session.is_subscriber() => Hold::Publishers,
-            _ => Hold::LongReplies,
-        };
-
-        let is_held = self.level >= held_from || waits_for_subscriber(node, conn, request);
+        let is_held = self.level >= held_from(conn) || waits_for_subscriber(node, conn, request);
         if is_held {
             self.held.push(conn.key);
         }
         is_held
+    }
+
+    /// Whether the hold applies to this client, or has intercepted a message that it publishes.
+    #[cold]
+    pub(super) fn holds(&self, conn: &Conn) -> bool {
+        self.level >= held_from(conn) || self.held.contains(&conn.key)
     }
 
     /// Sets the hold that this shard needs, and follows that of the node. Returns the clients whose
@@ -125,6 +125,15 @@ impl BudgetHold {
 
         self.next_retry = now.after(RETRY_INTERVAL);
         std::mem::take(&mut self.held)
+    }
+}
+
+/// The lowest level that holds all commands of a client.
+fn held_from(conn: &Conn) -> Hold {
+    match conn.pending_output() {
+        ..LONG_REPLY_BYTES => Hold::All,
+        _ if conn.session.is_subscriber() => Hold::Publishers,
+        _ => Hold::LongReplies,
     }
 }
 

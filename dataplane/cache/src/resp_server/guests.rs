@@ -1,9 +1,11 @@
 //! Lets an operator connect although other connections have used up the node's memory.
 //!
-//! A client that connects without room is a *guest*. Each shard serves a few, and the one that has been
-//! silent longest makes way for the next. Clients that have connected with room are never affected.
+//! A client that connects without room is a *guest*. Each shard serves a few, and evicts the one that
+//! has been idle longest for the next. Clients that have connected with room are never affected.
 
 #![forbid(unsafe_code)]
+
+use std::sync::atomic::Ordering::Relaxed;
 
 use driver::{ConnKey, Driver, Owner};
 use shards::room::{self, Need};
@@ -19,17 +21,38 @@ const REQUEST_BYTES: usize = 2 << 10;
 
 /// Whether the reserve has room for a short request from each Redis client. They can delete keys, so a
 /// few always fit.
-pub(crate) fn has_room_for_clients<D>(cx: &Context<'_, D>) -> bool {
-    let clients = cx.node[0].clients.of(Owner::Resp).len() as usize;
+pub(super) fn has_room_for_clients<D>(cx: &Context<'_, D>) -> bool {
+    let clients = client_count(cx);
+    let has_room = clients <= MAX_GUESTS
+        || room::with_reserve(|| room::left(Need::Relay)) > clients * REQUEST_BYTES;
 
-    clients <= MAX_GUESTS
-        || room::with_reserve(|| room::left(Need::Relay)) > clients * REQUEST_BYTES
+    if has_room {
+        cx.node[0].fitting_clients.store(clients, Relaxed);
+    }
+    has_room
+}
+
+/// Whether a client of a relay or a proxy port may connect. Such a client cannot be a guest, so the node
+/// admits a few more than it last had room for.
+pub(crate) fn admits_forwarded_client<D>(cx: &Context<'_, D>) -> bool {
+    has_room_for_clients(cx)
+        || client_count(cx) <= cx.node[0].fitting_clients.load(Relaxed) + MAX_GUESTS
+}
+
+fn client_count<D>(cx: &Context<'_, D>) -> usize {
+    cx.node[0].clients.of(Owner::Resp).len() as usize
 }
 
 impl RespServer {
-    /// Frees a place for a new guest. Returns `false` if all guests wait for replies.
+    /// Whether the client `key` must stay on this shard, which counts it until room returns.
     #[cold]
-    pub(super) fn make_way_for_guest<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> bool {
+    pub(super) fn is_pinned_guest<D>(&self, cx: &Context<'_, D>, key: ConnKey) -> bool {
+        self.guests.contains(&key) && !has_room_for_clients(cx)
+    }
+
+    /// Evicts a guest if the shard has no place for another. Returns `false` if all wait for replies.
+    #[cold]
+    pub(super) fn evict_idle_guest<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> bool {
         self.run_batch(cx);
         self.guests.retain(|key| self.conns.peek(*key).is_some_and(|conn| conn.drain.is_none()));
         if self.guests.len() < MAX_GUESTS {

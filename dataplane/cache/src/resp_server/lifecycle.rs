@@ -75,7 +75,7 @@ impl RespServer {
     /// Registers an accepted connection with this shard.
     pub(crate) fn open<D: Driver>(&mut self, cx: &mut Context<'_, D>, conn: AcceptedConn) {
         let is_guest = !has_room_for_clients(cx);
-        if is_guest && !self.make_way_for_guest(cx) {
+        if is_guest && !self.evict_idle_guest(cx) {
             return self.refuse_admitted(cx, conn);
         }
 
@@ -112,8 +112,8 @@ impl RespServer {
             self.guests.clear(); // there is room for them, too
         }
 
-        let may_move = mode == ServerMode::Standalone && !is_guest;
-        let mobility = if may_move { Mobility::Free } else { Mobility::Fixed };
+        let mobility =
+            if mode == ServerMode::Standalone { Mobility::Free } else { Mobility::Fixed };
         if listener.service == Service::Memcached {
             speak_memcached(cx.shard, &mut session, cx.shard.settings.memcached.skips_auth);
         }

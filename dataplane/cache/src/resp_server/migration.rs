@@ -43,7 +43,7 @@ const MANY_SUBSCRIPTIONS: usize = 256;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mobility {
     /// The connection cannot move, because it uses its shard's cluster port, on which the shard
-    /// acts as a Redis Cluster node, or because it is one of the shard's guests.
+    /// acts as a Redis Cluster node.
     Fixed,
     /// The connection may move to any shard that currently serves Redis connections.
     Free,

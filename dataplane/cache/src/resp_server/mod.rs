@@ -78,7 +78,7 @@ use execute::eviction::EvictionProgress;
 use execute::node_view::Node;
 use execute::prefetch::Prefetcher;
 use execute::scripts::RunningScript;
-pub(crate) use guests::has_room_for_clients;
+pub(crate) use guests::admits_forwarded_client;
 use lock_timer::LockTimer;
 use migration::Migrations;
 pub(crate) use migration::MovedClient;

@@ -3,7 +3,7 @@
 #![forbid(unsafe_code)]
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 
 use driver::telemetry::LoopStats;
 use driver::{ClientCounts, Waker};
@@ -35,6 +35,9 @@ pub struct CacheHandle {
     pub skips_drain: AtomicBool,
     /// The node's clients, by protocol. Used only on the first shard's handle.
     pub clients: ClientCounts,
+    /// The number of Redis clients when there last was room for them. Used only on the first shard's
+    /// handle.
+    pub(crate) fitting_clients: AtomicUsize,
     /// The node's CLIENT PAUSE state. Used only on the first shard's handle.
     pub(super) pause: Arc<SharedPause>,
     /// The node's placement of Redis connections on shards. Used only on the first shard's handle.

@@ -220,7 +220,7 @@ impl Protocols {
 
         if !is_proxied && cx.serves_clients(service == Service::Direct) {
             self.resp.open(cx, conn);
-        } else if !resp_server::has_room_for_clients(cx) {
+        } else if !resp_server::admits_forwarded_client(cx) {
             self.resp.refuse_admitted(cx, conn);
         } else if is_proxied {
             self.resp_proxy(cx.now).adopt(cx, conn);

@@ -9,7 +9,7 @@ use store::pace;
 use crate::ids::ClientId;
 use crate::pubsub::Topic;
 use crate::reply::Protocol;
-use crate::session::{Labels, ReplyMode, Session};
+use crate::session::{ReplyMode, Session};
 use crate::time::Now;
 
 use super::client_filter::{ClientFilter, capabilities, display_address, flags, seconds_since};
@@ -88,14 +88,14 @@ fn describe(shard: &Shard, session: &Session, stats: ConnStats, now: Now) -> Vec
     format_line(shard, session, stats, now, usize::MAX)
 }
 
-/// Like [`describe`], for ACL LOG, which truncates long names.
+/// Like [`describe`], for ACL LOG, which truncates long names without room.
 pub(crate) fn describe_for_log(
     shard: &Shard,
     session: &Session,
     stats: ConnStats,
     now: Now,
 ) -> Vec<u8> {
-    format_line(shard, session, stats, now, Labels::MAX_LOGGED_BYTES)
+    format_line(shard, session, stats, now, session.labels().max_logged_bytes())
 }
 
 /// The memory of a client's line of CLIENT LIST, with its copies on the way into the reply.

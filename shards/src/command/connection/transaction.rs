@@ -39,10 +39,8 @@ pub(crate) fn queue(
     base::spend(COMMAND_NS);
 
     if spec.flags.has(Flags::KEEPS_ARGS) && !has_room_to_queue(shard, session, spec, args) {
-        shard.stats.refused_client_memory.add(1);
-        shard.stats.count_error(CommandError::NO_ROOM);
         session.transaction.iter_mut().for_each(|transaction| transaction.abort());
-        return reply.error(CommandError::NO_ROOM.as_bytes());
+        return shard.refuse_for_memory(reply);
     }
 
     let selected = select_of(spec, args, databases(shard, session));

@@ -11,6 +11,11 @@ fn three_units() -> Option<Room> {
     Some(Room { free: 3 * UNIT, unit: UNIT, has_mostly_keys: true, kept_for_copies: 0 })
 }
 
+/// Just enough that the node is not short of room.
+fn spare_room() -> Option<Room> {
+    three_units().map(|room| Room { free: 8 * UNIT, ..room })
+}
+
 fn no_room() -> Option<Room> {
     three_units().map(|room| Room { free: 0, ..room })
 }
@@ -61,8 +66,24 @@ fn a_long_name_is_not_copied_without_room() {
         assert!(with_source(three_units, || client.run_line(line)).starts_with("-OOM"), "{line}");
     }
 
-    client.run_line("AUTH nobody wrong");
+    with_source(three_units, || client.run_line("AUTH nobody wrong"));
     assert!((1_024..4_096).contains(&client.run_line("ACL LOG").len()));
+}
+
+#[test]
+fn logs_keep_a_long_name_with_room() {
+    let mut client = client_near_limit();
+    let name = "n".repeat(10_000);
+    client.run_line("CONFIG SET slowlog-log-slower-than 0");
+    client.run_line(&format!("CLIENT SETNAME {name}"));
+
+    with_source(spare_room, || {
+        client.run_line("AUTH nobody wrong");
+        (0..300).for_each(|_| _ = client.run_line("LRANGE key 0 1"));
+    });
+
+    assert!(client.run_line("SLOWLOG GET 1").contains(&name));
+    assert!(client.run_line("ACL LOG").contains(&name));
 }
 
 #[test]
@@ -94,6 +115,7 @@ fn users_can_only_lose_rights_without_room() {
     });
     with_source(no_room, || {
         assert_eq!(client.run_line("ACL SETUSER ann off <secret -get resetkeys"), "+OK");
+        assert_eq!(client.run_line("ACL SETUSER ann clearselectors"), "+OK");
         assert_eq!(client.run_line("ACL DELUSER ann bob"), ":1");
     });
 }
@@ -136,11 +158,14 @@ fn scripts_of_eval_give_way_but_loaded_ones_stay() {
 
 #[test]
 fn a_long_line_for_monitors_is_truncated_without_room() {
-    let args = OwnedArgs::of(&[b"ECHO", &[b'x'; 100_000]]);
-    let quote = || quote_command(lookup(b"echo").unwrap(), &args.as_args()).unwrap();
+    let value = vec![b'x'; 1_000_000];
+    let args = OwnedArgs::of(&[b"ECHO", &value]);
+    let quote =
+        |monitors| quote_command(lookup(b"echo").unwrap(), &args.as_args(), monitors).unwrap();
 
-    assert!(quote().len() > 100_000);
+    assert!(with_source(spare_room, || quote(2)).len() > value.len());
+    assert!(with_source(spare_room, || quote(100)).len() < 100_000);
 
-    let line = with_source(three_units, quote);
+    let line = with_source(three_units, || quote(1));
     assert!(line.len() < 5_000 && line.ends_with(b"\"(truncated)\""));
 }

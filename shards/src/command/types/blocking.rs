@@ -91,10 +91,8 @@ impl Context<'_> {
             return null(self.reply);
         }
         if !self.resumed && !crate::command::has_room_to_block(self.shard, self.args) {
-            self.shard.stats.refused_client_memory.add(1);
-            self.shard.stats.count_error(CommandError::NO_ROOM);
             self.shard.stats.failed_calls.of(self.spec).add(1);
-            return self.reply.error(CommandError::NO_ROOM.as_bytes());
+            return self.shard.refuse_for_memory(self.reply);
         }
 
         self.flow = Flow::Blocked;

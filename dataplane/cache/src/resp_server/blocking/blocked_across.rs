@@ -62,6 +62,9 @@ pub(in crate::resp_server) struct WaitAcross {
     end: Option<WaitEnd>,
     /// The time until which the client's EOF counts as a half-close, so that the attempt goes on.
     half_close_until: Nanos,
+    /// Whether the node has room for the wait. If not, the command joins no queue, and gets `-OOM`
+    /// unless its first attempt finds data.
+    pub(in crate::resp_server) has_room: bool,
 }
 
 impl WaitAcross {
@@ -88,6 +91,7 @@ impl WaitAcross {
             offered: false,
             end: None,
             half_close_until: Nanos(0),
+            has_room: true,
         }
     }
 
@@ -149,6 +153,9 @@ impl Blocking<'_> {
         if !conn.has_failed {
             wait.half_close_until = cx.now.mono.after(HALF_CLOSE_GRACE);
         }
+        if !wait.has_room {
+            return;
+        }
 
         let places = wait.find_homes(cx.shard.partition);
         wait.number = self.blocked.queue.ticket(cx.shard.id, cx.now.mono);
@@ -170,6 +177,10 @@ impl Blocking<'_> {
         else {
             return;
         };
+        if !wait.has_room {
+            return;
+        }
+
         let arm = |at: Nanos| self.wheel.insert(at.0, Timer::BlockedAcross(key));
         wait.timer = wait.timer.or_else(|| wait.until.map(arm));
         let number = wait.number;
@@ -256,6 +267,11 @@ impl Blocking<'_> {
                 if end.closes_connection() {
                     conn.close_while_blocked();
                 }
+            }
+            None if !wait.has_room => {
+                reply.bytes.clear();
+                cx.shard.stats.failed_calls.of(wait.spec).add(1);
+                cx.shard.refuse_for_memory(reply);
             }
             None => {
                 conn.block(Place::Across, wait.args.as_args());

@@ -8,8 +8,8 @@
 
 use driver::{ConnKey, Driver};
 use shards::command::{
-    Args, CommandError, CommandSpec, ConnStats, Flags, Flow, RequestPolicy, Shard, dispatch,
-    each_slot, execute_read, is_one_step_script, learn_script, needs_whole_shard, resolve,
+    Args, CommandSpec, ConnStats, Flags, Flow, RequestPolicy, Shard, dispatch, each_slot,
+    execute_read, is_one_step_script, learn_script, needs_whole_shard, resolve,
 };
 use shards::effects::Unsubscribed;
 use shards::ids::{ClientId, ShardId};
@@ -182,8 +182,7 @@ impl RespServer {
             let may_refuse = bytes.len() >= room::STEP_BYTES && !head.protocol.is_memcached();
             if waits && may_refuse && !has_room_for_copies(Some(head.spec), &args) {
                 reply.protocol = head.protocol;
-                reply.error(CommandError::NO_ROOM.as_bytes());
-                cx.shard.stats.refused_client_memory.add(1);
+                cx.shard.refuse_for_memory(reply);
                 return batch.ends.push(ReplyEnd { end: reply.bytes.len(), late: false });
             }
             if waits {

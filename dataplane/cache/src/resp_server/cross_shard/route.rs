@@ -128,7 +128,8 @@ impl RespServer {
     #[inline]
     fn enqueue(&mut self, conn: &mut Conn, request: &Request<'_>) {
         // Other waits end so soon that few clients have a queue at once.
-        let is_held = conn.postponed || self.budget_hold.is_active();
+        let is_held =
+            conn.postponed || self.budget_hold.is_active() && self.budget_hold.holds(conn);
 
         if is_held && lacks_room_for_held_input(conn) {
             self.enqueue_without_room(conn, request);
@@ -653,13 +654,6 @@ impl<D: Driver> RequestContext<'_, D> {
         if !self.admit_command(spec, args, silent) {
             return Routed::Done(Flow::Done);
         }
-        if spec.flags.has(Flags::BLOCKING)
-            && !command::has_room_to_block(self.shard, args)
-            && command::waits_until(spec, args, self.now).is_some()
-        {
-            self.shard.stats.refused_client_memory.add(1);
-            return self.refuse_operation(spec, &CommandError::NoRoom, silent);
-        }
 
         let is_exec = spec.name == "exec";
         if is_exec && self.shard.has_hooks {
@@ -722,7 +716,8 @@ impl<D: Driver> RequestContext<'_, D> {
         let watch: Vec<(DbId, Box<[u8]>)> = keys.map(|n| (db, args.at(n).into())).collect();
         let client = self.conn.session.id;
         if let Some(until) = deadline {
-            let wait = WaitAcross::new(spec, args.to_owned(), db, until, silent);
+            let mut wait = WaitAcross::new(spec, args.to_owned(), db, until, silent);
+            wait.has_room = command::has_room_to_block(self.shard, args);
             self.cross.waits.insert(self.conn.key, wait);
         }
         if runs_scripts || watches {

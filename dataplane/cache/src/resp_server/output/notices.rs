@@ -214,5 +214,11 @@ fn read_observers<D: Driver>(cx: &mut Context<'_, D>) {
     };
     cx.shard.observers.monitoring_shards = shards_with(|stats| stats.monitors.get());
     cx.shard.observers.tracking_shards = shards_with(|stats| stats.tracking_clients.get());
+
+    let monitors_on =
+        |shard: &ShardId| node[usize::from(shard.0)].shard_stats.monitors.get() as usize;
+    let observers = &mut cx.shard.observers;
+    observers.remote_monitors = observers.monitoring_shards.iter().map(monitors_on).sum();
+
     cx.shard.update_hooks();
 }
