@@ -321,11 +321,20 @@ fn a_pipeline_runs_without_room_while_another_client_is_held() {
     let mut scene = Scene::new(3);
     let operator = scene.connect();
     let slow_reader = scene.connect();
-    scene.ask(operator, &set("long", 2 * WINDOW_BYTES));
 
+    let echo = request(&["ECHO", &"v".repeat(WINDOW_BYTES * 3 / 4)]);
+    scene.send(slow_reader, &echo);
+    scene.send(slow_reader, &echo);
+
+    // The excess does not grow, so it holds only the client with long replies.
     scene.limit_memory();
-    scene.send(slow_reader, "GET long\r\n");
+    scene.send(slow_reader, "PING\r\n");
+    scene.send(slow_reader, "SET held 1\r\n");
+    assert_eq!(scene.ask(operator, "EXISTS held\r\n"), ":0\r\n");
 
     let pipeline = "DEL a b c\r\nPING\r\nPING\r\n";
     assert_eq!(with_source(no_room, || scene.ask(operator, pipeline)), ":0\r\n+PONG\r\n+PONG\r\n");
+
+    let replies = scene.read(slow_reader);
+    assert!(replies.ends_with("+PONG\r\n+OK\r\n"), "{} bytes", replies.len());
 }
