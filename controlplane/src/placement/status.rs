@@ -88,7 +88,7 @@ impl CacheStatus {
     pub const LACKS_MEMORY: &str = "it has too little memory for a copy of the keys";
     /// The entry with which a replica reports that it keeps its copy, but cannot go on.
     pub const AWAITS_MEMORY: &str = "it keeps its copy, but has no memory for the next write; free \
-        memory on it, or delete half of the keys";
+        memory on it, or delete most keys";
 
     /// The reason why restarting another node after this one is unsafe, if any.
     pub fn sync_fault(&self) -> Option<&'static str> {
