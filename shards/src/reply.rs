@@ -241,6 +241,13 @@ impl Reply {
         self.bytes.len() < LONG_BYTES || self.extend_long(MAX_NUMBER_BYTES)
     }
 
+    /// Asks for the room of an element of `len` bytes whose encoder does not, such as a simple string
+    /// or an error. Returns `false` if the element must be dropped.
+    #[inline]
+    pub(crate) fn admits(&mut self, len: usize) -> bool {
+        self.bytes.len() + len < LONG_BYTES || self.extend_long(len)
+    }
+
     /// Prepares a long buffer for `len` more bytes. Returns `false` if the reply is cut.
     #[inline(never)]
     fn extend_long(&mut self, len: usize) -> bool {

@@ -271,6 +271,22 @@ impl OwnedArgs {
         self.blobs.clear();
     }
 
+    /// Removes all arguments, and keeps a capacity of at most `max_bytes` for their bytes.
+    #[inline]
+    pub(crate) fn clear_and_shrink(&mut self, max_bytes: usize) {
+        if self.bytes.capacity() > max_bytes {
+            pace::free_buffer(std::mem::take(&mut self.bytes));
+        }
+        self.clear();
+    }
+
+    /// Makes room for arguments of `bytes` in all, so that none is moved while they are added.
+    pub(crate) fn reserve_total(&mut self, bytes: usize) {
+        let additional = bytes.saturating_sub(self.bytes.len());
+
+        pace::reserve(&mut self.bytes, additional);
+    }
+
     /// Adds an argument.
     pub fn push(&mut self, arg: &[u8]) {
         self.spans.push(Span { start: self.bytes.len() as u32, len: arg.len() as u32 });

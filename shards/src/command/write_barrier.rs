@@ -46,7 +46,9 @@ impl KeyUse {
 
         // DEL, EXISTS and MSET return no data, and SET or RPUSH fail only for what they add.
         let passes_no_data = matches!(spec.request_policy, RequestPolicy::Sum | RequestPolicy::All)
-            || spec.flags.has(Flags::DENYOOM) && spec.keys.is_single();
+            || spec.flags.has(Flags::DENYOOM)
+                && spec.keys.is_single()
+                && !returns_old_value(spec, args);
         // Nor do HDEL, EXPIRE or LLEN, whose key specifications lack `access`.
         let accesses_data = spec.request_policy == RequestPolicy::Script
             || spec.key_access.is_empty()
@@ -62,6 +64,15 @@ impl KeyUse {
     /// The hashes of the keys whose data the command reads. `None` if it may read any key.
     pub(crate) fn read_keys(&self) -> Option<&[u64]> {
         if self.reads { self.hashes.as_deref() } else { Some(&[]) }
+    }
+}
+
+/// Whether a command is GETSET, or SET with the option GET.
+fn returns_old_value(spec: &CommandSpec, args: &Args<'_>) -> bool {
+    match spec.name {
+        "getset" => true,
+        "set" => args.from(3).any(|word| word.eq_ignore_ascii_case(b"get")),
+        _ => false,
     }
 }
 

@@ -14,9 +14,11 @@ use mlua::{Lua, Table, ffi, lua_State};
 use store::number;
 
 use super::convert::{count_error, push_reply, write_top};
-use super::engine::{Event, current, pause, suspend};
+use super::engine::{
+    Event, MIN_ASKING_BYTES, NO_MEMORY, current, lacks_room_for_copy, pause, suspend,
+};
 use super::{large_result, sha1, steps};
-use crate::command::lookup;
+use crate::command::{OwnedArgs, lookup};
 use crate::reply::{Guard, Mark, Protocol, Recipient};
 
 /// Number of Lua instructions after which a script yields to the event loop: about 50 us.
@@ -44,6 +46,12 @@ pub(super) unsafe fn bytes_at<'a>(lua: *mut lua_State, index: c_int) -> Option<&
     }
 }
 
+/// Returns the `text` of an error, or `substitute` if the node has no room for its copies in the
+/// scratch buffer and in Lua or the reply.
+fn text_if_room<'a>(text: &'a [u8], substitute: &'static str) -> &'a [u8] {
+    if lacks_room_for_copy(2 * text.len()) { substitute.as_bytes() } else { text }
+}
+
 /// Pushes the error table `{err = text}`. Text that starts with `-` carries its own error code;
 /// other text gets `ERR`.
 ///
@@ -52,6 +60,7 @@ pub(super) unsafe fn bytes_at<'a>(lua: *mut lua_State, index: c_int) -> Option<&
 pub(super) unsafe fn push_error(lua: *mut lua_State, text: &[u8]) {
     // SAFETY: the scratch buffer belongs to the exchange.
     unsafe {
+        let text = text_if_room(text, NO_MEMORY);
         let scratch = &mut (*current()).scratch;
         scratch.clear();
         match text.strip_prefix(b"-") {
@@ -79,12 +88,16 @@ pub(super) unsafe fn raise(lua: *mut lua_State, text: &str) -> c_int {
 }
 
 /// Copies the Lua arguments of `redis.call` or `redis.pcall` into the buffer from which the shard
-/// executes the command. Returns `false` if one is neither a string nor a number.
+/// executes the command. Returns `false` if one is neither a string nor a number. Kills the script if
+/// the node has no room for the copy.
 unsafe fn take_arguments(lua: *mut lua_State) -> bool {
     // SAFETY: copying into the exchange cannot raise an error.
     unsafe {
         let call = &mut (*current()).call;
         call.clear();
+
+        // A script can pass one string many times, so the sum of the lengths decides.
+        let mut unasked_bytes = MIN_ASKING_BYTES;
         for index in 1..=ffi::lua_gettop(lua) {
             match ffi::lua_type(lua, index) {
                 ffi::LUA_TNUMBER => {
@@ -94,19 +107,46 @@ unsafe fn take_arguments(lua: *mut lua_State) -> bool {
                         false => call.push(number::double(value).as_bytes()),
                     }
                 }
-                ffi::LUA_TSTRING => match bytes_at(lua, index) {
-                    Some(bytes) if super::engine::lacks_room_for_copy(bytes.len()) => {
-                        (*current()).killed = Some(super::engine::NO_MEMORY);
+                ffi::LUA_TSTRING => {
+                    let Some(bytes) = bytes_at(lua, index) else { return false };
+
+                    if bytes.len() < unasked_bytes {
+                        unasked_bytes -= bytes.len();
+                    } else if reserve_arguments(lua, call) {
+                        unasked_bytes = usize::MAX;
+                    } else {
+                        (*current()).killed = Some(NO_MEMORY);
                         return true;
                     }
-                    Some(bytes) => call.push(bytes),
-                    None => return false,
-                },
+                    call.push(bytes);
+                }
                 _ => return false,
             }
         }
         true
     }
+}
+
+/// Lets `call` grow for all Lua arguments. Returns `false` if the node has no room for them.
+#[cold]
+unsafe fn reserve_arguments(lua: *mut lua_State, call: &mut OwnedArgs) -> bool {
+    /// More than the text of a number takes.
+    const NUMBER_BYTES: usize = 32;
+
+    // SAFETY: reading the length of a string cannot raise an error.
+    let bytes = unsafe {
+        let len = |index| match ffi::lua_type(lua, index) {
+            ffi::LUA_TSTRING => ffi::lua_objlen(lua, index),
+            _ => NUMBER_BYTES,
+        };
+        (1..=ffi::lua_gettop(lua)).map(len).sum()
+    };
+    if lacks_room_for_copy(bytes) {
+        return false;
+    }
+
+    call.reserve_total(bytes);
+    true
 }
 
 pub(super) unsafe fn command(lua: *mut lua_State, raises: bool) -> c_int {
@@ -285,6 +325,9 @@ unsafe extern "C-unwind" fn acl_check_cmd(lua: *mut lua_State) -> c_int {
         }
         if !take_arguments(lua) {
             return raise(lua, "Command arguments must be strings or integers");
+        }
+        if let Some(reason) = (*current()).killed {
+            return raise(lua, reason);
         }
         suspend(Event::Check);
         ffi::lua_pushboolean(lua, c_int::from((*current()).is_allowed));
@@ -636,7 +679,7 @@ pub(super) unsafe extern "C-unwind" fn describe(lua: *mut lua_State) -> c_int {
                 ffi::LUA_TNIL => &b"nil"[..],
                 ffi::LUA_TBOOLEAN if ffi::lua_toboolean(lua, 1) != 0 => b"true",
                 ffi::LUA_TBOOLEAN => b"false",
-                _ => bytes_at(lua, 1).unwrap_or(b"execution failure"),
+                _ => text_if_room(bytes_at(lua, 1).unwrap_or(b"execution failure"), NO_MEMORY),
             };
             let scratch = &mut (*current()).scratch;
             scratch.clear();
@@ -678,7 +721,7 @@ unsafe fn write_error(lua: *mut lua_State) {
             for (field, before) in [(c"err", ""), (c"source", " script: on "), (c"line", ":")] {
                 ffi::lua_getfield(lua, error, field.as_ptr());
                 let text = match bytes_at(lua, -1) {
-                    Some(text) => text,
+                    Some(text) => text_if_room(text, "ERR not enough memory"),
                     None if field == c"err" => b"ERR unknown error",
                     None => break,
                 };

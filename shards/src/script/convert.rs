@@ -11,7 +11,7 @@ use store::number;
 use store::pace;
 
 use super::api::{bytes_at, push_bytes, push_error};
-use super::engine::current;
+use super::engine::{MAX_COUNTED_BYTES, current};
 use super::large_result;
 use crate::reply::{Protocol, Reply};
 
@@ -134,6 +134,10 @@ fn null(reply: &mut Reply) {
 
 /// Encodes a one-line reply with the type byte `kind`, replacing CR and LF with spaces.
 fn put_line(reply: &mut Reply, kind: u8, text: &[u8]) {
+    if !reply.admits(text.len()) {
+        return;
+    }
+
     reply.bytes.push(kind);
     let clean = text.iter().map(|byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { *byte });
     reply.bytes.extend(clean);
@@ -144,6 +148,10 @@ fn put_verbatim(reply: &mut Reply, format: &[u8], text: &[u8]) {
     if reply.protocol == Protocol::Resp2 {
         return reply.bulk(text);
     }
+    if !reply.admits(text.len()) {
+        return;
+    }
+
     reply.bytes.extend_from_slice(format!("={}\r\n", text.len() + 4).as_bytes());
     let format = format.iter().copied().chain(std::iter::repeat(b' ')).take(3);
     reply.bytes.extend(format);
@@ -175,7 +183,7 @@ pub(super) unsafe fn write_top(lua: *mut lua_State) {
         let exchange = current();
         let reply = &mut (*exchange).reply;
         if ffi::lua_gettop(lua) > LEVELS || ffi::lua_checkstack(lua, 6) == 0 {
-            return reply.error(b"ERR reached lua stack limit");
+            return put_line(reply, b'-', b"ERR reached lua stack limit");
         }
         match ffi::lua_type(lua, -1) {
             ffi::LUA_TSTRING if (*exchange).large_result.is_some() => {
@@ -218,9 +226,6 @@ unsafe fn has_field(lua: *mut lua_State, name: &CStr, kind: c_int) -> bool {
 /// # Safety
 /// As in [`super::api`]; `table` is the stack index of the error table.
 pub(super) unsafe fn count_error(lua: *mut lua_State, table: c_int, text: &[u8]) {
-    /// The statistics read only the error's code, which is its first word.
-    const MAX_COUNTED_BYTES: usize = 1 << 10;
-
     // SAFETY: as above.
     unsafe {
         ffi::lua_pushvalue(lua, table);
@@ -238,8 +243,10 @@ unsafe fn write_table(lua: *mut lua_State) {
         let reply = &mut (*current()).reply;
         if has_field(lua, c"err", ffi::LUA_TSTRING) {
             let text = bytes_at(lua, -1).unwrap_or_default();
-            reply.error(text);
-            count_error(lua, table, text);
+            if reply.admits(text.len()) {
+                reply.error(text);
+                count_error(lua, table, text);
+            }
         } else if has_field(lua, c"ok", ffi::LUA_TSTRING) {
             put_line(reply, b'+', bytes_at(lua, -1).unwrap_or_default());
         } else if has_field(lua, c"double", ffi::LUA_TNUMBER) {

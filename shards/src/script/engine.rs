@@ -21,7 +21,7 @@ use std::cell::Cell;
 use std::ptr;
 use std::sync::Arc;
 
-use base::room::{self, Need};
+use base::room::{self, Need, STEP_BYTES};
 use corosensei::stack::DefaultStack;
 use corosensei::{Coroutine, CoroutineResult, Yielder};
 
@@ -42,6 +42,8 @@ pub const DEFAULT_MEMORY_LIMIT: usize = 128 << 20;
 const MAX_RESULT_BYTES: usize = 128 << 20;
 /// Maximum capacity that [`Exchange::scratch`] keeps between scripts.
 const KEPT_SCRATCH_BYTES: usize = 64 << 10;
+/// Size from which a buffer of a script asks for room. [`Exchange::call`] keeps no more between scripts.
+pub(super) const MIN_ASKING_BYTES: usize = 1 << 20;
 /// Virtual size of a coroutine stack; pages are committed on use. Lua nests up to 200 C calls, and
 /// encoding a table recurses once per level.
 const STACK_BYTES: usize = 16 << 20;
@@ -133,6 +135,8 @@ pub(crate) const NO_ROOM_SUFFIX: &str = " (the node's memory limit left the scri
 
 /// Maximum command errors recorded per script, which may loop on a failing call for minutes.
 const MAX_ERRORS: usize = 10_000;
+/// The bytes of an error that are recorded. The statistics read only its code, which is its first word.
+pub(super) const MAX_COUNTED_BYTES: usize = 64;
 
 /// Whether a library function must not build a string of `bytes`.
 #[inline]
@@ -143,9 +147,7 @@ pub(super) fn is_too_large(bytes: usize) -> bool {
 /// Whether the node cannot hold a second copy of a script's buffer of `bytes`.
 #[inline]
 pub(super) fn lacks_room_for_copy(bytes: usize) -> bool {
-    const MIN_BYTES: usize = 1 << 20;
-
-    let lacks_room = bytes >= MIN_BYTES
+    let lacks_room = bytes >= MIN_ASKING_BYTES
         && !room::raise_claim(Need::Work, bytes)
         && !recipient().may_overdraw(bytes, bytes);
 
@@ -153,6 +155,21 @@ pub(super) fn lacks_room_for_copy(bytes: usize) -> bool {
         note_lack_of_room();
     }
     lacks_room
+}
+
+/// Appends `bytes` to the string that a library function builds.
+///
+/// # Errors
+/// If the node has no room for the longer string. It asks once for each [`STEP_BYTES`].
+#[inline]
+pub(super) fn append(out: &mut Vec<u8>, bytes: &[u8]) -> Result<(), &'static str> {
+    let len = out.len() + bytes.len();
+    if len / STEP_BYTES > out.len() / STEP_BYTES && lacks_room_for_copy(len + bytes.len()) {
+        return Err(NO_MEMORY);
+    }
+
+    out.extend_from_slice(bytes);
+    Ok(())
 }
 
 /// Records that the node has had no room for the running script.
@@ -195,9 +212,9 @@ impl Exchange {
     }
 
     /// Records a command's error for `INFO errorstats`.
-    pub(super) fn note_error(&mut self, text: Vec<u8>) {
+    pub(super) fn note_error(&mut self, text: &[u8]) {
         if self.errors.len() < MAX_ERRORS {
-            self.errors.push(text);
+            self.errors.push(text[..text.len().min(MAX_COUNTED_BYTES)].to_vec());
         }
     }
 }
@@ -456,6 +473,7 @@ fn serve() {
                 // SAFETY: as above.
                 let exchange = unsafe { &mut *exchange };
                 exchange.needs_heap_trim = needs_heap_trim;
+                exchange.call.clear_and_shrink(MIN_ASKING_BYTES);
                 exchange.scratch.clear();
                 exchange.scratch.shrink_to(KEPT_SCRATCH_BYTES);
                 if let Err(reason) = outcome {

@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 use mlua::{Lua, Table};
 
 use super::arguments::Failed;
-use super::engine::is_too_large;
+use super::engine::{append, is_too_large};
 use super::native::{self, Body, Call};
 use super::stack::{Builder, Item, TableRef};
 use super::steps;
@@ -85,7 +85,7 @@ fn write(out: &mut Vec<u8>, value: Item<'_>, depth: u32) -> Result<(), Failed> {
                 32..=0xFF => out.extend([0xD9, text.len() as u8]),
                 len => head(out, (0xA0, 31), [0xDA, 0xDB], len),
             }
-            out.extend_from_slice(text);
+            append(out, text)?;
         }
         Item::Table(table) if depth < DEPTH_WRITTEN => return write_table(out, table, depth + 1),
         _ => out.push(0xC0),

@@ -142,7 +142,7 @@ fn pack(arguments: &Arguments<'_>) -> Result<Vec<u8>, Failed> {
                 let size = if item.size == 0 { text.len() } else { item.size };
                 let part = text.get(..size);
                 let part = part.ok_or_else(|| arguments.wrong(argument + 1, "string too short"))?;
-                out.extend_from_slice(part);
+                super::engine::append(&mut out, part)?;
                 if item.letter == b's' {
                     out.push(0);
                 }

@@ -8,7 +8,7 @@
 use mlua::{Lua, MultiValue, Table, Value};
 
 use super::arguments::{Arguments, Failed, finish};
-use super::engine::pause;
+use super::engine::{append, pause};
 use super::matcher::{Capture, Matcher};
 use super::steps;
 
@@ -139,10 +139,10 @@ fn put_template(
             continue;
         }
         match bytes.next() {
-            Some(b'0') => out.extend_from_slice(&text[whole.clone()]),
+            Some(b'0') => append(out, &text[whole.clone()])?,
             Some(digit) if digit.is_ascii_digit() => {
                 match captures.get(usize::from(digit - b'1')) {
-                    Some(Capture::Bytes(start, end)) => out.extend_from_slice(&text[*start..*end]),
+                    Some(Capture::Bytes(start, end)) => append(out, &text[*start..*end])?,
                     Some(Capture::Position(at) | Capture::Open(at)) => {
                         out.extend_from_slice((at + 1).to_string().as_bytes());
                     }

@@ -120,6 +120,8 @@ pub struct ScriptRun {
 const WRITE_BYTES: usize = 64;
 /// The copies of all its writes that a script makes at its end, for the journal and the replicas.
 const WRITE_COPIES: usize = 2;
+/// The copies of any other call: on its way to another shard, or in its reply or the journal.
+const CALL_COPIES: usize = 2;
 
 const KILLED: &str = "Script killed by user with SCRIPT KILL.";
 const FUNCTION_KILLED: &str = "Script killed by user with FUNCTION KILL.";
@@ -290,7 +292,7 @@ impl ScriptRun {
                         self.prepare_answer();
                         self.reply().error(reason.as_bytes());
                         if let Some(engine) = &mut self.engine {
-                            engine.exchange().note_error(reason.into_bytes());
+                            engine.exchange().note_error(reason.as_bytes());
                         }
                     }
                 },
@@ -317,7 +319,7 @@ impl ScriptRun {
         }
 
         if self.counts_errors {
-            exchange.note_error(text);
+            exchange.note_error(&text);
         }
     }
 
@@ -399,6 +401,15 @@ impl ScriptRun {
             // The reserve of a replica has room for the writes of a smaller script.
             if WRITE_COPIES * self.written_bytes > limits.replica_room
                 && self.written_bytes > room::unit()
+            {
+                engine.exchange().has_lacked_room = true;
+                return Err(format!("ERR {NO_MEMORY}"));
+            }
+        } else if args.inline_bytes() >= room::STEP_BYTES {
+            let copied = CALL_COPIES * args.inline_bytes();
+
+            if !room::has(room::Need::Work, copied)
+                && !recipient.may_overdraw(args.inline_bytes(), copied)
             {
                 engine.exchange().has_lacked_room = true;
                 return Err(format!("ERR {NO_MEMORY}"));

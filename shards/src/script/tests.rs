@@ -337,3 +337,32 @@ fn writes_within_replica_room(mebibytes: usize) -> usize {
     assert!(reply_of(run).contains("not enough memory"));
     writes
 }
+
+#[test]
+fn a_long_call_leaves_no_buffer_behind() {
+    let mut scripts = Scripts::new(1);
+    let text = "local s = ('x'):rep(1e6) return redis.call('exists', s, s, 7, s)";
+
+    assert_eq!(run(&mut scripts, text), "$6 exists");
+    assert!(scripts.pool.take().unwrap().exchange().call.memory() < 1_000);
+}
+
+#[test]
+fn a_long_error_without_room_is_replaced() {
+    let no_room = || {
+        let unit = 2 << 20;
+        Some(base::room::Room { free: 2 * unit, unit, has_mostly_keys: true, kept_for_copies: 0 })
+    };
+
+    for ending in ["error(s)", "error({err = s})", "return redis.error_reply(s)"] {
+        let mut scripts = Scripts::new(1);
+        let mut run =
+            begin(&mut scripts, &format!("local s = ('x'):rep(2e6) redis.call('ping') {ending}"));
+        while !matches!(run.advance(), ScriptRequest::Command(_)) {}
+        run.reply().ok();
+
+        base::room::with_source(no_room, || while run.advance() != ScriptRequest::Done {});
+        let reply = reply_of(run);
+        assert!(reply.starts_with("-ERR not enough memory"), "{ending}: {reply:.100}");
+    }
+}

@@ -153,3 +153,115 @@ fn no_command_takes_the_last_unit() {
 
     assert!(greedy.is_empty(), "{greedy:#?}");
 }
+
+/// Runs `line` on a node that is nearly full. Returns its reply, and the most that it has allocated.
+fn run_nearly_full(client: &mut Client, line: &str) -> (String, usize) {
+    client.shard.memory_ceiling = u64::MAX / 2;
+
+    let mut reply = Reply::default();
+    let peak = peak_growth(|| reply = with_source(nearly_full, || run(client, line)));
+
+    client.shard.memory_ceiling = 0;
+    (String::from_utf8_lossy(&reply.bytes).into_owned(), peak)
+}
+
+/// A client with a pending entry of 100 KB in the stream `x`, and the document `j`.
+fn client_with_long_elements() -> Client {
+    let mut client = Client::new(Settings::default());
+    let long = "v".repeat(100_000);
+    let members: Vec<_> = (0..200).map(|n| format!(r#""{n}":0"#)).collect();
+
+    client.run_line(&format!("XADD x 1-1 field {long}"));
+    client.run_line("XGROUP CREATE x g 0");
+    client.run_line("XREADGROUP GROUP g first STREAMS x >");
+    client.run_line(&format!(r#"JSON.SET j $ [["{long}"],{{{}}}]"#, members.join(",")));
+    client
+}
+
+#[test]
+fn a_reply_that_repeats_its_input_is_refused_and_changes_nothing() {
+    let mut client = client_with_long_elements();
+    client.run_line(&format!(r#"JSON.SET escapes $ "{}""#, r"\u0001".repeat(1_000_000)));
+    let state = |client: &mut Client| {
+        ["XINFO GROUPS x", "XPENDING x g", "JSON.GET j"].map(|line| client.run_line(line))
+    };
+
+    let white_space = "w".repeat(30_000);
+    let lines = [
+        format!("JSON.GET j INDENT {white_space} $"),
+        format!("JSON.GET j NEWLINE {white_space} $"),
+        format!("JSON.GET j SPACE {white_space} $"),
+        "JSON.GET escapes".into(),
+        format!("XCLAIM x g second 0{} LASTID 9-9", " 1-1".repeat(100)),
+        format!("JSON.ARRPOP j $[0{}]", ",0".repeat(100)),
+    ];
+    for line in lines {
+        let before = state(&mut client);
+        let (reply, peak) = run_nearly_full(&mut client, &line);
+
+        assert!(reply.starts_with("-OOM"), "{line:.30}: {reply:.60}");
+        assert!(peak <= FREE_BYTES - UNIT, "{line:.30} takes {peak} bytes");
+        assert!(state(&mut client) == before, "{line:.30}");
+        assert!(client.run_line(&line).len() > 6_000_000, "{line:.30} with ample room");
+    }
+}
+
+#[test]
+fn a_short_claim_runs_on_a_node_that_is_nearly_full() {
+    let mut client = client_with_long_elements();
+    let just_ids = format!("XCLAIM x g second 0{} JUSTID", " 1-1".repeat(100));
+
+    assert!(run_nearly_full(&mut client, "XCLAIM x g second 0 1-1 7-7 1-1").0.starts_with("*2"));
+    assert!(run_nearly_full(&mut client, &just_ids).0.starts_with("*100"));
+}
+
+#[test]
+fn a_group_reads_only_the_streams_that_fit() {
+    let mut client = client_with_long_elements();
+    let line = format!("XREADGROUP GROUP g first STREAMS{}{}", " x".repeat(100), " 0".repeat(100));
+
+    let (reply, peak) = run_nearly_full(&mut client, &line);
+    let streams = reply.matches("field").count();
+
+    assert!(streams > 1 && reply.starts_with(&format!("*{streams}\r")), "{reply:.60}");
+    assert!(peak <= FREE_BYTES - UNIT, "{peak} bytes");
+    assert_eq!(client.run_line(&line).matches("field").count(), 100);
+}
+
+#[test]
+fn a_script_that_multiplies_a_string_asks_for_room() {
+    let scripts = [
+        "return redis.call('exists', unpack(copies(s)))",
+        "return redis.call('rpush', 'list', unpack(copies(s)))",
+        "return redis.acl_check_cmd('exists', unpack(copies(s)))",
+        "return #cjson.encode(copies(s))",
+        "return #cjson.encode(s:gsub('x', '\\1'):rep(8))",
+        "return #cmsgpack.pack(unpack(copies(s)))",
+        "return #struct.pack(('s'):rep(100), unpack(copies(s)))",
+        "return #s:gsub('.+', ('%0'):rep(100))",
+        "return copies({ok = s})",
+        "return copies({err = s})",
+        "return copies({big_number = s})",
+        "return copies({verbatim_string = {format = 'txt', string = s}})",
+    ];
+
+    for script in scripts {
+        let mut client = Client::new(Settings::default());
+        client.run_line("HELLO 3");
+        let text = format!(
+            "local s = ('x'):rep(1e5)
+             local function copies(value)
+                 local t = {{}} for i = 1, 100 do t[i] = value end return t
+             end
+             {script}"
+        );
+        let line = format!("EVAL {} 0", text.replace(' ', "\\_"));
+
+        let (reply, peak) = run_nearly_full(&mut client, &line);
+        assert!(reply.contains("not enough memory"), "{script}: {reply:.200}");
+        assert!(peak <= FREE_BYTES - UNIT, "{script} takes {peak} bytes");
+
+        let reply = whole(&run(&mut client, &line));
+        assert!(!reply.starts_with(b"*1\r\n-"), "{script} with ample room");
+    }
+}

@@ -698,3 +698,23 @@ fn the_encoding_of_a_list_depends_on_the_text_of_its_integers() {
     client.run_line("RPOP l");
     assert_eq!(client.run_line("OBJECT ENCODING l"), "$8 listpack");
 }
+
+#[test]
+fn a_refused_read_of_the_old_value_protects_its_key() {
+    let spec = |name: &str| lookup(name.as_bytes()).unwrap();
+    let key_use = |line: &str| {
+        let words: Vec<_> = line.split(' ').map(str::as_bytes).collect();
+        let args = OwnedArgs::of(&words);
+
+        KeyUse::of(spec(line.split(' ').next().unwrap()), &args.as_args(), || unreachable!())
+    };
+    let protects = |line: &str| {
+        let mut barrier = WriteBarrier::default();
+
+        barrier.protect(&key_use(line));
+        barrier.blocks(&key_use("DEL k"))
+    };
+
+    assert_eq!(["GETSET k v", "SET k v GET", "SET k v EX 9 get"].map(protects), [true; 3]);
+    assert_eq!(["SET k v", "SET k get", "GETSET other v"].map(protects), [false; 3]);
+}

@@ -5,11 +5,12 @@
 use std::io::Write;
 use std::ops::ControlFlow;
 
+use base::room::STEP_BYTES;
 use store::number::write_general;
 
 use super::{DEPTH_MAX, InvalidNumbers, Options};
 use crate::script::arguments::Failed;
-use crate::script::engine::is_too_large;
+use crate::script::engine::{NO_MEMORY, is_too_large, lacks_room_for_copy};
 use crate::script::stack::{Item, TableRef};
 use crate::script::steps;
 
@@ -37,7 +38,7 @@ impl Writer<'_> {
             Item::Boolean(true) => self.out.extend_from_slice(b"true"),
             Item::Boolean(false) => self.out.extend_from_slice(b"false"),
             Item::Number(number) => self.number(number)?,
-            Item::String(text) => self.string(text),
+            Item::String(text) => self.string(text)?,
             Item::Table(table) => self.table(table, depth + 1)?,
             Item::Other(_) => return Err(refused(value, "type not supported")),
         }
@@ -93,7 +94,7 @@ impl Writer<'_> {
         table.for_each(|key, value| {
             self.out.extend(separator.replace(b','));
             match key {
-                Item::String(text) => self.string(text),
+                Item::String(text) => self.string(text)?,
                 Item::Number(number) => {
                     self.out.push(b'"');
                     self.number(number)?;
@@ -123,10 +124,26 @@ impl Writer<'_> {
         Ok(())
     }
 
-    fn string(&mut self, mut text: &[u8]) {
+    fn string(&mut self, mut text: &[u8]) -> Result<(), Failed> {
+        self.out.push(b'"');
+
+        // Escapes make a string up to six times as long, so a long one asks as it grows.
+        while let Some((piece, rest)) = text.split_at_checked(STEP_BYTES) {
+            if lacks_room_for_copy(self.out.len()) {
+                return Err(NO_MEMORY.into());
+            }
+            self.escape(piece);
+            text = rest;
+        }
+
+        self.escape(text);
+        self.out.push(b'"');
+        Ok(())
+    }
+
+    fn escape(&mut self, mut text: &[u8]) {
         let is_escaped = |byte: &u8| matches!(byte, 0..32 | b'"' | b'/' | b'\\' | 127);
         steps::charge(steps::of_bytes(text.len()));
-        self.out.push(b'"');
         while let Some(at) = text.iter().position(is_escaped) {
             steps::charge(2);
             self.out.extend_from_slice(&text[..at]);
@@ -143,6 +160,5 @@ impl Writer<'_> {
             text = &text[at + 1..];
         }
         self.out.extend_from_slice(text);
-        self.out.push(b'"');
     }
 }

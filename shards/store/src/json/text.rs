@@ -162,6 +162,14 @@ impl Json {
     }
 }
 
+/// An upper bound of the length of `text` with its escapes.
+fn max_escaped_len(text: &str) -> usize {
+    let added = |byte: &u8| 5 * u32::from(*byte < b' ') + u32::from(matches!(byte, b'"' | b'\\'));
+    let added_to = |piece: &[u8]| piece.iter().map(added).sum::<u32>() as usize;
+
+    text.len() + pace::pieces(text.as_bytes()).map(added_to).sum::<usize>()
+}
+
 /// Writes JSON text, including arrays and objects assembled from borrowed values.
 pub struct TextWriter<'a> {
     /// The text written so far.
@@ -185,7 +193,7 @@ impl<'a> TextWriter<'a> {
             Json::Integer(number) => self.scalar(number),
             Json::Unsigned(number) => self.scalar(number),
             Json::Float(number) => self.scalar(number),
-            Json::String(text) => self.ask(text.len()).and_then(|()| self.scalar(&**text)),
+            Json::String(text) => self.string(text),
             Json::Array(items) => self.array(items.iter()),
             Json::Object(members) => {
                 self.object(members.iter().map(|(name, value)| (&**name, value)), Self::value)
@@ -208,9 +216,9 @@ impl<'a> TextWriter<'a> {
         mut write: impl FnMut(&mut Self, T) -> Result<(), JsonError>,
     ) -> Result<(), JsonError> {
         self.container(*b"{}", members, |this, (name, value)| {
-            this.scalar(name)?;
+            this.string(name)?;
             this.out.push(b':');
-            this.raw(this.style.space)?;
+            this.white_space(this.style.space)?;
             write(this, value)
         })
     }
@@ -252,9 +260,27 @@ impl<'a> TextWriter<'a> {
     }
 
     fn new_line(&mut self) -> Result<(), JsonError> {
-        self.raw(self.style.newline)?;
+        self.white_space(self.style.newline)?;
         let levels = if self.style.indent.is_empty() { 0 } else { self.depth };
-        (0..levels).try_for_each(|_| self.raw(self.style.indent))
+        (0..levels).try_for_each(|_| self.white_space(self.style.indent))
+    }
+
+    #[inline]
+    fn white_space(&mut self, bytes: &[u8]) -> Result<(), JsonError> {
+        if bytes.is_empty() {
+            return Ok(());
+        }
+
+        self.ask(bytes.len())?;
+        self.raw(bytes)
+    }
+
+    #[inline]
+    fn string(&mut self, text: &str) -> Result<(), JsonError> {
+        let len = if text.len() < room::STEP_BYTES { text.len() } else { max_escaped_len(text) };
+
+        self.ask(len)?;
+        self.scalar(text)
     }
 
     fn raw(&mut self, bytes: &[u8]) -> Result<(), JsonError> {

@@ -1,10 +1,12 @@
 //! The JSON commands that change numbers, booleans, strings and arrays.
 
+use base::room::STEP_BYTES;
 use store::Edit;
 use store::json::{Json, JsonError, MAX_TEXT_BYTES, Path};
 use store::pace;
 
 use super::{Done, NO_KEY, Plan, no_path_or};
+use crate::command::working_memory::ask;
 use crate::command::{CommandError, Context};
 use crate::reply::{Protocol, Reply};
 
@@ -164,13 +166,23 @@ pub(super) fn clamp(index: i64, len: usize) -> usize {
 pub(crate) fn arrpop(c: &mut Context<'_>) -> Done {
     c.limit_json_arguments(4)?;
     let (path, index) = (c.json_path(2)?, if c.args.len() == 4 { c.integer(3)? } else { -1 });
-    let mut room = MAX_TEXT_BYTES;
+    let mut popped_bytes = 0;
     let results = edit_each(c, &path, NOT_ARRAY, |value| match value {
         Json::Array(items) if items.is_empty() => Ok(Some((None, None))),
         Json::Array(items) => {
             let at = clamp(index, items.len());
             let text = items[at].to_text();
-            room = room.checked_sub(text.len()).ok_or(JsonError::TooLarge)?;
+
+            let steps = popped_bytes / STEP_BYTES;
+            popped_bytes += text.len();
+            if popped_bytes > MAX_TEXT_BYTES {
+                return Err(JsonError::TooLarge.into());
+            }
+
+            // A path can match one array many times, and the reply copies each text.
+            if popped_bytes / STEP_BYTES > steps {
+                ask(popped_bytes)?;
+            }
             Ok(Some((Some(Edit::Splice(at..at + 1, Vec::new())), Some(text))))
         }
         _ => Ok(None),

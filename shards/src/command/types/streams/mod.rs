@@ -22,6 +22,9 @@ use crate::reply::Reply;
 type Done = Result<(), CommandError>;
 type StreamChange<'a> = Change<'a, Stream>;
 
+/// The memory of a delivery in the group, the journal and the reply.
+const DELIVERY_BYTES: usize = 512;
+
 const INVALID_ID: CommandError =
     CommandError::Text("ERR Invalid stream ID specified as stream command argument");
 
@@ -140,9 +143,6 @@ impl Context<'_> {
 /// How many entries of these `lengths` the node has room to deliver to a consumer. The first always
 /// fits, so that a queue can be drained.
 fn deliverable(lengths: impl Iterator<Item = usize>) -> usize {
-    /// The memory of a delivery in the group, the journal and the reply.
-    const DELIVERY_BYTES: usize = 512;
-
     let left = room::left(Need::Work).max(room::STEP_BYTES);
     if left as u64 > room::AMPLE_BYTES / 2 {
         return usize::MAX;

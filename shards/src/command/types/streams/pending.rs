@@ -2,13 +2,16 @@
 
 use store::Stream;
 use store::pace;
-use store::types::stream::{ConsumerGroup, Delivery, GroupOp, GroupPosition, StreamId};
+use store::types::stream::{
+    ConsumerGroup, Delivery, GroupOp, GroupPosition, StreamEntry, StreamId,
+};
 
 use super::{
-    Caller, Done, StreamChange, no_key_or_group, parse_end, parse_id, parse_start, reply_entries,
-    reply_id,
+    Caller, DELIVERY_BYTES, Done, StreamChange, no_key_or_group, parse_end, parse_id, parse_start,
+    reply_entry, reply_id,
 };
 use crate::command::types::options::{integer_or, is, require};
+use crate::command::working_memory::ask;
 use crate::command::{CommandError, Context};
 use crate::reply::Reply;
 
@@ -202,8 +205,28 @@ impl<'a> Claim<'a> {
         if self.just_ids {
             reply_ids(reply, ids);
         } else {
-            reply_entries(reply, ids.iter().filter_map(|id| stream.entries.get(*id)));
+            // Only entries that exist are claimed.
+            reply.array(ids.len());
+            for entry in ids.iter().filter_map(|id| stream.entries.get(*id)) {
+                reply_entry(reply, entry);
+            }
         }
+    }
+
+    /// The memory that claiming all of `ids` takes. An ID that is repeated is returned each time.
+    fn bytes_for(&self, stream: &Stream, ids: &[StreamId]) -> usize {
+        /// The usual length of the framing of a bulk string.
+        const FRAME_BYTES: usize = 8;
+
+        let entries = pace::each(ids).filter(|_| !self.just_ids).filter_map(|id| {
+            pace::lookup();
+            stream.entries.get(*id)
+        });
+        let strings = entries.flat_map(StreamEntry::strings);
+        let reply_bytes: usize = strings.map(|string| FRAME_BYTES + string.len()).sum();
+        let name_bytes = self.caller.group.len() + self.caller.consumer.len();
+
+        ids.len() * (DELIVERY_BYTES + 2 * name_bytes) + 2 * reply_bytes
     }
 
     /// Runs the claim logic `work` of XCLAIM or XAUTOCLAIM on the stream, after creating the
@@ -242,6 +265,14 @@ pub(crate) fn xclaim(c: &mut Context<'_>) -> Done {
     let mut claim = Claim::new(c, min_idle);
     let mut ids: Vec<_> = c.args.from(5).map_while(|id| parse_id(id).ok()).collect();
     let last_delivered = claim.parse_options(c, 5 + ids.len())?;
+
+    // A single entry always fits, so that a queue can be drained.
+    if ids.len() > 1
+        && let Some(view) = c.shard.store.peek::<Stream>(c.session.db, c.key(1), c.now)
+    {
+        ask(claim.bytes_for(view.stream(), &ids))?;
+    }
+
     claim.run(c, |change, reply| {
         let position = claim.caller.group_of(change.stream()).map(|group| group.position);
         if let Some(position) = position.filter(|it| it.last_delivered < last_delivered) {

@@ -5,6 +5,7 @@
 
 use std::ops::Range;
 
+use base::room::{self, Need};
 use store::Stream;
 use store::number;
 use store::pace;
@@ -16,7 +17,7 @@ use super::{
 };
 use crate::command::types::options::{integer_or, is, require};
 use crate::command::{Args, CommandError, CommandSpec, Context, KeySpec, OwnedArgs};
-use crate::reply::{Protocol, Reply};
+use crate::reply::{LONG_BYTES, Protocol, Reply, small_work_bytes};
 use crate::time::{Nanos, Now};
 
 /// The internal command name for the first, non-blocking attempt of an XREAD whose streams are on
@@ -285,6 +286,11 @@ impl<'a> Request<'a> {
     }
 }
 
+/// Whether a reply of `bytes` is long, and longer than the room that is left.
+fn exceeds_room(bytes: usize) -> bool {
+    bytes >= LONG_BYTES && bytes > small_work_bytes() && !room::has(Need::Work, bytes)
+}
+
 /// XREAD and XREADGROUP.
 pub(crate) fn xread(c: &mut Context<'_>) -> Done {
     let request = Request::parse(c.spec, c.args, c.start_time())?;
@@ -299,6 +305,10 @@ pub(crate) fn xread(c: &mut Context<'_>) -> Done {
 
     let (mark, mut found) = (c.reply.mark(), 0);
     for (n, start) in request.keys.clone().zip(&starts) {
+        // Each stream delivers an entry even without room, so the later ones wait for the next call.
+        if request.caller.is_some() && exceeds_room(c.reply.copied_since(mark)) {
+            break;
+        }
         found += usize::from(request.read(c, n, *start)?);
     }
     if found > 0 {
