@@ -232,6 +232,7 @@ fn a_group_reads_only_the_streams_that_fit() {
 fn a_script_that_multiplies_a_string_asks_for_room() {
     let scripts = [
         "return redis.call('exists', unpack(copies(s)))",
+        "return redis.call('exists', unpack(copies(s), 1, 15))",
         "return redis.call('rpush', 'list', unpack(copies(s)))",
         "return redis.acl_check_cmd('exists', unpack(copies(s)))",
         "return #cjson.encode(copies(s))",

@@ -277,7 +277,13 @@ impl<'a> TextWriter<'a> {
 
     #[inline]
     fn string(&mut self, text: &str) -> Result<(), JsonError> {
-        let len = if text.len() < room::STEP_BYTES { text.len() } else { max_escaped_len(text) };
+        /// The length of the longest escape of one byte.
+        const MAX_ESCAPE_BYTES: usize = 6;
+
+        // Counting the escapes takes time, so it is left out if they fit in any case.
+        let escapes_fit = text.len() < room::STEP_BYTES
+            || room::has(room::Need::Work, MAX_ESCAPE_BYTES * text.len());
+        let len = if escapes_fit { text.len() } else { max_escaped_len(text) };
 
         self.ask(len)?;
         self.scalar(text)
