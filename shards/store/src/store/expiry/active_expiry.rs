@@ -184,6 +184,9 @@ impl Store {
         if self.parts.capacity() > STEP_BYTES && base::room::is_short() {
             self.parts = Vec::new();
         }
+        if self.has_dumps() {
+            self.shed_dumps();
+        }
         let releasing = self.release(STEP_BYTES);
         self.stats.memory_waiting_bytes.set(self.memory.unused() as u64);
 

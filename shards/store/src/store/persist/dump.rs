@@ -3,7 +3,7 @@
 //! A dump scans the hash slots in order. Before a key that the scan has not reached changes for the
 //! first time, the dump saves its old value and remembers to skip the key. A large value is read from
 //! the store in parts, and its remainder is copied if it is about to change. A flushed database stays
-//! in memory until the dumps that need it have ended.
+//! in memory until the dumps that need it have ended, or the keys need its room.
 
 #![forbid(unsafe_code)]
 
@@ -104,6 +104,13 @@ impl Dump {
     /// Makes the dump skip a database that was added to the store after the dump started.
     pub(in crate::store) fn add_database(&mut self) {
         self.origins.push(None);
+    }
+
+    /// The memory that this dump keeps in use, including flushed databases that others share.
+    fn held_bytes(&self) -> usize {
+        let flushed: usize = self.flushed.iter().map(|it| it.bytes).sum();
+
+        self.out.len() + self.skipped_bytes + flushed
     }
 
     fn covers(&self, slot: SlotId) -> bool {
@@ -387,6 +394,20 @@ impl Store {
     /// Aborts all dumps. Their readers get an error.
     pub(in crate::store) fn abort_dumps(&mut self) {
         self.update_dumps(|_, _| Err(DumpError::Aborted));
+    }
+
+    /// Aborts the large dumps if the node is short of room and dumps hold more memory than the keys.
+    /// A stalled reader would otherwise keep an emptied node full.
+    #[cold]
+    pub(in crate::store) fn shed_dumps(&mut self) {
+        if self.memory_of_dumps() <= self.memory_used() || !room::is_short() {
+            return;
+        }
+
+        let max_bytes = room::unit();
+        self.update_dumps(|dump, _| {
+            if dump.held_bytes() > max_bytes { Err(DumpError::Aborted) } else { Ok(()) }
+        });
     }
 
     /// Ends a dump, and starts to free the flushed databases that no other dump needs.

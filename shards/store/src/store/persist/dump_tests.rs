@@ -1,12 +1,14 @@
 //! Dumps of large values, and of databases that are flushed meanwhile.
 
 use base::ids::{ClientId, DbId};
+use base::room::{self, Room};
 use base::time::{Now, UnixMs};
 
 use crate::rdb::{Dialect, Entry, Envelope, RdbReader, Value, parse_payload};
 use crate::store::types::stream::{Activity, Delivery, GroupOp, GroupPosition, StreamId, StreamOp};
 use crate::store::{
-    Change, End, Expiry, Hash, List, NewValue, Packing, Set, SortedSet, Store, StoreConfig, Stream,
+    Change, DumpError, End, Expiry, Hash, List, NewValue, NextTick, Packing, Set, SortedSet, Store,
+    StoreConfig, Stream,
 };
 
 const DB: DbId = DbId(0);
@@ -145,6 +147,46 @@ fn a_flush_hands_its_database_to_the_dump() {
 
     while store.release(usize::MAX / 2) {}
     assert_eq!(store.memory_waiting(), 0);
+}
+
+#[test]
+fn a_stalled_dump_gives_way_when_it_holds_the_most_and_room_is_short() {
+    fn short() -> Option<Room> {
+        Some(Room { free: 4 << 20, unit: 1 << 20, has_mostly_keys: false, kept_for_copies: 0 })
+    }
+
+    let now = Now::default();
+    let settle = |store: &mut Store| while store.tick(now, 100) == NextTick::Soon {};
+    let names = || (0..1_000).map(item);
+    let value = vec![1; 8_000];
+
+    for is_flushed in [true, false] {
+        let mut store =
+            Store::new(StoreConfig { databases: 1, seed: 1, stats: Default::default() });
+        let hasher = store.hasher();
+        for name in names() {
+            store.set(DB, hasher.key(&name), NewValue::Bytes(&value), Expiry::Never, now).unwrap();
+        }
+        store.begin_dump(CLIENT, now).unwrap();
+
+        let remove =
+            |store: &mut Store, name: Vec<u8>| _ = store.remove(DB, hasher.key(&name), now);
+        names().take(200).for_each(|name| remove(&mut store, name));
+        room::with_source(short, || settle(&mut store));
+        assert!(store.has_dumps(), "the keys hold more");
+
+        if is_flushed {
+            store.flush_all();
+        } else {
+            names().for_each(|name| remove(&mut store, name));
+        }
+        settle(&mut store);
+        assert!(store.has_dumps(), "there is room");
+
+        room::with_source(short, || settle(&mut store));
+        assert_eq!(store.read_dump(CLIENT).unwrap_err(), DumpError::Aborted);
+        assert_eq!(store.memory_of_dumps(), 0);
+    }
 }
 
 /// Checks the dump of the only key in both dialects, and removes the key.
