@@ -208,7 +208,6 @@ fn a_restart_releases_deleted_copies() {
     client.command(&["SET", "source", &"x".repeat(4_000_000)]);
     for n in 0..200 {
         assert_eq!(client.call(&format!("COPY source copy{n}")).int(), 1);
-        // Within one shard, a copy shares its memory until it changes.
         assert_eq!(client.call(&format!("SETRANGE copy{n} 0 y")).int(), 4_000_000);
         client.call(&format!("DEL copy{n}"));
     }

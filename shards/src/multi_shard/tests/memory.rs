@@ -190,21 +190,25 @@ fn a_large_value_moves_without_a_copy() {
     }
 }
 
-/// Moving a value that two keys share requires a copy, whose allocation can fail.
+/// Moving a value that a reply still holds requires a copy, whose allocation can fail.
 #[test]
 fn copying_a_shared_value_can_be_rejected() {
     for at_from in [0, 1] {
         let mut scene = Scene::new(3, 2 << 20, Target::Warm);
         let (from, to) = (scene.from.clone(), scene.to.clone());
-        let twin = format!("{from}twin");
-        scene.call(&format!("COPY {from} {twin}"));
         let before = scene.seen(&from);
+
+        let store = &scene.node.seats[usize::from(FROM.0)].shard.store;
+        let entry = store.stored_entry(DbId(0), store.hasher().key(from.as_bytes())).unwrap();
+        let store::Value::Blob(blob) = entry.value else { panic!("the value is large") };
+        let held = blob.clone();
+
         let reply = scene.say_refused(&format!("RENAME {from} {to}"), at_from, 0);
         assert_eq!(reply.starts_with(b"-OOM "), at_from == 1, "{reply:?}");
         let left = if at_from == 1 { &to } else { &from };
         let there = if at_from == 1 { &from } else { &to };
-        assert_eq!((scene.seen(left), scene.seen(there)), (None, before.clone()));
-        assert_eq!(scene.seen(&twin), before);
+        assert_eq!((scene.seen(left), scene.seen(there)), (None, before));
+        assert!(held.bytes() == format!("{}end", value(2 << 20)).as_bytes());
     }
 }
 

@@ -170,7 +170,7 @@ impl World {
         assert_eq!(found.map(Value::bytes), expect.map(|(value, _)| &value[..]));
     }
 
-    /// Shares a large value between two keys, as COPY does.
+    /// Shares a large value between two keys.
     fn copy(&mut self, db: u8, key: u16, to: u16) {
         let (from, to) = (key_of(key), key_of(to));
         let (hasher, now) = (self.store.hasher(), self.moment());
@@ -613,6 +613,32 @@ fn arrived(store: &Store, len: usize) -> Blob {
     let mut builder = store.blob(len).unwrap();
     builder.extend(&vec![1; len]);
     builder.freeze()
+}
+
+#[test]
+fn a_copy_of_a_long_value_owns_its_bytes() {
+    let mut store = store(1);
+    let db = DbId(0);
+    let now = at_ms(1);
+    let from = store.hasher().key(b"from");
+    let to = store.hasher().key(b"to");
+    let copy = |store: &mut Store| store.transfer((db, from), (db, to), TransferMode::Copy, now);
+
+    for len in [20_000, 2 << 20] {
+        let value = NewValue::Blob(arrived(&store, len));
+        store.set(db, from, value, Expiry::Never, now).unwrap();
+
+        store.refuse_memory(1);
+        assert_eq!(copy(&mut store), Err(OutOfMemory));
+        assert_eq!(store.len(db), 1);
+
+        assert_eq!(copy(&mut store), Ok(true));
+        let [original, copied] = [from, to].map(|key| store.stored_entry(db, key).unwrap().value);
+        assert!(original.bytes() == copied.bytes());
+        assert_ne!(original.bytes().as_ptr(), copied.bytes().as_ptr());
+
+        assert!(store.remove(db, to, now));
+    }
 }
 
 #[test]

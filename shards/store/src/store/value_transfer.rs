@@ -108,8 +108,7 @@ pub enum TransferMode {
 }
 
 impl Store {
-    /// Moves or copies a value out of its key, to be stored under another key of the same store. A
-    /// large string is shared instead of copied.
+    /// Moves or copies a value out of its key. A large string is still shared with that key.
     fn lift_here(
         &mut self,
         db: DbId,
@@ -189,7 +188,7 @@ impl Store {
     ) -> Result<Option<Box<MovedEntry>>, OutOfMemory> {
         let Some(mut lifted) = self.lift_here(db, key, lift, now)? else { return Ok(None) };
         if let MovedValue::Blob(blob) = lifted.value {
-            // The entry and `blob` are two holders. Any more are other keys or pending replies.
+            // The entry and `blob` are two holders. Any more are pending replies or records.
             let alone = blob.holders() == 2 && lift == TransferMode::Take;
             let taken = if alone { self.db_mut(db, key.at.slot).take_held(key) } else { None };
             lifted.value = MovedValue::Blob(match taken {
@@ -315,7 +314,15 @@ impl Store {
         lift: TransferMode,
         now: Now,
     ) -> Result<bool, OutOfMemory> {
-        let Some(lifted) = self.lift_here(db, from, lift, now)? else { return Ok(false) };
+        let Some(mut lifted) = self.lift_here(db, from, lift, now)? else { return Ok(false) };
+
+        // Keys that shared their bytes would need more memory after a restart or a resync.
+        if lift == TransferMode::Copy
+            && let MovedValue::Blob(blob) = &mut lifted.value
+        {
+            *blob = self.blobs().copy(blob)?;
+        }
+
         let source = TransferSource {
             db,
             slot: from.at.slot,
