@@ -196,7 +196,7 @@ fn expiry() {
 }
 
 #[test]
-fn renaming_and_copying_share_a_long_value() {
+fn a_long_value_is_renamed_in_place_and_copied_whole() {
     let mut client = Client::new(Settings::default());
     client.run_line(&format!("SET a {}", "v".repeat(2 << 20)));
     client.run_line("APPEND a x");
@@ -209,13 +209,13 @@ fn renaming_and_copying_share_a_long_value() {
     assert_eq!(client.run_line("RENAME a b"), "+OK");
     assert_eq!(client.run_line("COPY b c"), ":1");
     assert!(before.is_some() && before == place(&mut client, "b"));
-    assert_eq!(before, place(&mut client, "c"));
+    assert_ne!(before, place(&mut client, "c"));
     for (key, len) in [("b", (2 << 20) + 1), ("c", (2 << 20) + 1)] {
         assert_eq!(client.run_line(&format!("OBJECT ENCODING {key}")), "$3 raw");
         assert_eq!(client.run_line(&format!("STRLEN {key}")), format!(":{len}"));
     }
     assert_eq!(client.run_line("APPEND b yy"), format!(":{}", (2 << 20) + 3));
-    assert_eq!(client.run_line("STRLEN c"), format!(":{}", (2 << 20) + 1), "its own value since");
+    assert_eq!(client.run_line("STRLEN c"), format!(":{}", (2 << 20) + 1), "its own value");
     client.run_line("SETRANGE s 0 12");
     assert_eq!(client.run_line("OBJECT ENCODING s"), "$3 raw");
     client.run_line("RENAME s t");
