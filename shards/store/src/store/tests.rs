@@ -641,6 +641,26 @@ fn a_copy_of_a_long_value_owns_its_bytes() {
     }
 }
 
+/// Loading adds the elements one by one.
+#[test]
+fn a_copy_of_a_collection_is_no_tighter_than_one_that_is_loaded() {
+    let store = store(1);
+    let packing = Packing::default();
+
+    for (count, len) in [(2_500, 9), (1_100, 9), (600, 101), (200, 2_100)] {
+        let elements = || (0..count).map(|number| format!("{number:0len$}").into_bytes());
+        let list = store
+            .build::<List>(&packing, |list| elements().for_each(|it| list.push(End::Right, &it)));
+        let sorted = store
+            .build::<SortedSet>(&packing, |set| elements().for_each(|it| _ = set.set(&it, 1.0)));
+
+        for loaded in [list.into_object(), sorted.into_object()] {
+            let copied = loaded.clone().bytes();
+            assert!(copied >= loaded.bytes() * 99 / 100, "{copied} of {}", loaded.bytes());
+        }
+    }
+}
+
 #[test]
 fn a_long_value_counts_for_each_key_that_holds_it_and_once_while_only_a_reply_does() {
     const LEN: usize = 2 << 20;

@@ -37,11 +37,11 @@ fn heap_bytes(page: &Vec<u8>) -> usize {
     if page.capacity() == 0 { 0 } else { page.capacity() + ALLOCATION_COST }
 }
 
-/// The pages of a copy have no spare capacity, so its memory is counted anew.
+/// The pages of a copy may have less spare capacity, so its memory is counted anew.
 impl Clone for Members {
     fn clone(&self) -> Self {
         let copy_pages = |pages: &Vec<Vec<u8>>| -> Vec<Vec<u8>> {
-            pace::each(pages).map(|page| pace::to_vec(page)).collect()
+            pace::each(pages).map(|page| super::packed::copy(page)).collect()
         };
         let chunks: Vec<_> = self.chunks.iter().map(copy_pages).collect();
         let bytes = chunks.iter().flatten().map(|page| PAGE_COST + heap_bytes(page)).sum();
@@ -67,7 +67,7 @@ impl Members {
                 bytes.extend_from_slice(name);
             }
             let page = new.add_page();
-            new.edit(page * PAGE, |page| *page = bytes.clone());
+            new.edit(page * PAGE, |page| *page = super::packed::copy(&bytes));
             new.open_pages.extend((members.len() < PAGE as usize).then_some(page));
         }
         new

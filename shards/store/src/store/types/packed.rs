@@ -100,6 +100,14 @@ pub(in crate::store) fn room(len: usize) -> usize {
     (len + WORD).next_multiple_of(step) - WORD
 }
 
+/// Copies a buffer, with the capacity that [`splice`] would have given it. Loading builds buffers that
+/// way, so a tighter copy would need more memory after a restart.
+pub(in crate::store) fn copy(bytes: &[u8]) -> Vec<u8> {
+    let mut copy = Vec::with_capacity(if bytes.is_empty() { 0 } else { room(bytes.len()) });
+    pace::extend(&mut copy, bytes);
+    copy
+}
+
 /// Raises the capacity of a buffer.
 ///
 /// A small buffer gets a new allocation. glibc reallocates within the arena of the old one, which may

@@ -83,7 +83,7 @@ impl<L: Clone> Clone for Below<L> {
     fn clone(&self) -> Self {
         pace::lookup();
         match self {
-            Self::Leaf(leaf) => Self::Leaf(pace::to_vec(leaf)),
+            Self::Leaf(leaf) => Self::Leaf(super::packed::copy(leaf)),
             Self::Node(node) => Self::Node(node.clone()),
         }
     }
@@ -91,8 +91,25 @@ impl<L: Clone> Clone for Below<L> {
 
 const _: () = assert!(size_of::<Branch<f64>>() == 40, "the enum tag takes no extra space");
 
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 struct Node<L>(Vec<Branch<L>>);
+
+/// The outer leaves keep their capacity, since loading also reserves a whole leaf at the growing end.
+impl<L: Clone> Clone for Node<L> {
+    fn clone(&self) -> Self {
+        let copy_branch = |(index, branch): (usize, &Branch<L>)| match &branch.below {
+            Below::Leaf(leaf) if index == 0 || index + 1 == self.0.len() => {
+                let mut copy = Vec::with_capacity(leaf.capacity());
+                pace::extend(&mut copy, leaf);
+
+                Branch { low: branch.low.clone(), count: branch.count, below: Below::Leaf(copy) }
+            }
+            _ => branch.clone(),
+        };
+
+        Self(self.0.iter().enumerate().map(copy_branch).collect())
+    }
+}
 
 /// A counted B+ tree of packed items.
 #[derive(Debug)]

@@ -198,7 +198,7 @@ impl<I: Items> Sequence<I> {
     }
 }
 
-/// The leaves of a copy have no spare capacity, so its memory is counted anew.
+/// The leaves of a copy may have less spare capacity, so its memory is counted anew.
 impl<I: Items> Clone for Sequence<I> {
     fn clone(&self) -> Self {
         let root = self.root.clone();
