@@ -505,6 +505,7 @@ impl CacheServer {
         self.commit.has_more_to_load = false;
         if self.commit.port.is_none() {
             for chunk in 1..=PORTIONS_PER_TURN {
+                self.shard.raise_replay_packing();
                 match storage.load.step(&mut self.shard.store, self.now) {
                     Ok(LoadStep::Loaded) if chunk < PORTIONS_PER_TURN => {}
                     Ok(LoadStep::Loaded) => {

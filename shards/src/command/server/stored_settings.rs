@@ -138,6 +138,23 @@ impl Shard {
         self.has_outdated_settings || !self.store.catalog.changed_settings.is_empty()
     }
 
+    /// Lets loading use the encoding limits that CONFIG REWRITE has raised. Other stored settings take
+    /// effect after loading, when collections would have expanded under the default limits.
+    pub fn raise_replay_packing(&mut self) {
+        let catalog = &self.store.catalog;
+        if catalog.changed_settings.is_empty() {
+            return;
+        }
+
+        let mut settings = self.settings.clone();
+        for name in lasting::names().filter(|it| catalog.changed_settings.contains(it.as_bytes())) {
+            let body = catalog.get(Section::Setting, name.as_bytes());
+            settings.change_stored(name, body.and_then(StoredSetting::decode));
+        }
+
+        self.store.replay_packing.raise_to(&settings.packing);
+    }
+
     /// Publishes changes of the settings that CONFIG REWRITE has stored. If `may_write` is set,
     /// also removes the stored settings that a later change of the configuration document has
     /// superseded. With `is_replica`, they also replace the node's own values of CONFIG SET.

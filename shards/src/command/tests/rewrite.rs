@@ -97,3 +97,24 @@ fn a_password_is_accepted_if_the_stored_default_user_keeps_it() {
         assert_eq!(rewrite_after(settings, commands) == "+OK", is_kept, "{commands}");
     }
 }
+
+#[test]
+fn loading_uses_the_encoding_limits_that_were_stored_higher() {
+    let settings = Settings { durability: Durability::Everysec, ..Settings::default() };
+    let mut old = Client::new(settings.clone());
+    let change = "CONFIG SET set-max-intset-entries 5000 hash-max-listpack-entries 4";
+    assert_eq!(old.run_line(change), "+OK");
+
+    let mut stored = old.shard.settings.clone();
+    stored.store_current();
+    let mut restarted = Client::new(settings);
+    for (name, setting) in stored.sources.stored() {
+        let catalog = &mut restarted.shard.store.catalog;
+        catalog.set(store::Section::Setting, name.as_bytes(), &setting.encode());
+    }
+    restarted.shard.raise_replay_packing();
+
+    let expected = store::Packing { set_integers: 5_000, ..store::Packing::default() };
+    assert_eq!(restarted.shard.store.replay_packing, expected);
+    assert!(restarted.shard.has_settings_to_follow(), "they are still published later");
+}

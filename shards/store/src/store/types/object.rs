@@ -265,6 +265,19 @@ pub struct Packing {
     pub hll_sparse_bytes: u64,
 }
 
+impl Packing {
+    /// Raises the limits of hashes, sets and sorted sets that are lower than those of `other`.
+    pub fn raise_to(&mut self, other: &Self) {
+        self.hash_entries = self.hash_entries.max(other.hash_entries);
+        self.hash_value = self.hash_value.max(other.hash_value);
+        self.set_integers = self.set_integers.max(other.set_integers);
+        self.set_entries = self.set_entries.max(other.set_entries);
+        self.set_value = self.set_value.max(other.set_value);
+        self.sorted_set_entries = self.sorted_set_entries.max(other.sorted_set_entries);
+        self.sorted_set_value = self.sorted_set_value.max(other.sorted_set_value);
+    }
+}
+
 impl Default for Packing {
     fn default() -> Self {
         Self {
