@@ -13,6 +13,7 @@
 
 mod client_session;
 mod incoming;
+mod memory;
 mod pipe;
 pub(crate) mod primary_link;
 mod read_splitter;
@@ -34,7 +35,7 @@ use crate::replication::port::Route;
 use crate::shard::message::AcceptedConn;
 use crate::shard::{Context, DrainScope, MESSAGES_TIMEOUT};
 pub(crate) use incoming::{ClientKind, RelayedClient, open_local_link};
-use pipe::Pipe;
+use pipe::{LONG_RECEIVE_BYTES, Pipe};
 use read_splitter::SplitOutput;
 use split_client::SplitClient;
 
@@ -125,6 +126,8 @@ pub(crate) struct Relay {
     timers: TimerWheel<ConnKey>,
     /// Connections with bytes to send.
     dirty: Vec<ConnKey>,
+    /// The bytes that may still be received before the relay asks for room.
+    credit: usize,
     split_clients: Table<SplitClient>,
     /// Empty buffers that all split clients share.
     split_output: SplitOutput,
@@ -141,6 +144,7 @@ impl Relay {
             next_dial: Nanos(0),
             timers,
             dirty: Vec::new(),
+            credit: 0,
             split_clients: Table::default(),
             split_output: SplitOutput::default(),
             local_ends: Vec::new(),
@@ -245,6 +249,10 @@ impl Relay {
             && let Some(pipe) = self.pipe(key)
         {
             pipe.received += buffer.len() as u64;
+            if buffer.len() >= LONG_RECEIVE_BYTES || pipe.is_paced() {
+                pipe.pace(cx.driver, key);
+            }
+            self.charge(cx, buffer.len());
         }
         if self.split_event(cx, key, &event) {
             return None;
@@ -301,7 +309,12 @@ impl Relay {
         if is_redis {
             self.split_clients.put(SplitClient::new(client, link));
         }
-        self.add(link, State::Piping(Pipe::to(client)), false, None);
+
+        // A short request can cause a burst of replies.
+        let mut replies = Pipe::to(client);
+        replies.pace(cx.driver, link);
+
+        self.add(link, State::Piping(replies), false, None);
         self.add(client, State::Piping(Pipe::to(link)), true, None);
         cx.loop_stats().relayed_connections.add(1);
     }

@@ -1,7 +1,9 @@
 //! Passes bytes between a relayed Redis client and its connection to the primary, with flow
 //! control.
 
-use driver::{ConnKey, Driver, Event, Payload};
+use driver::conn::ReceivePath;
+use driver::{ConnKey, Driver, Event, Payload, RECEIVE_BUFFER_BYTES};
+use shards::room::{self, Need};
 use shards::time::Nanos;
 
 use super::read_splitter::{begins_subscription, only_listens};
@@ -11,6 +13,10 @@ use crate::shard::{Context, LastOutput, READER_TIMEOUT, ReceivedInput};
 /// Unsent bytes on one of a relayed client's two connections above which reading from the other is
 /// paused.
 const HIGH_WATER_BYTES: usize = 64 << 10;
+/// Length of a receive that may be the start of a burst.
+pub(super) const LONG_RECEIVE_BYTES: usize = RECEIVE_BUFFER_BYTES / 2;
+/// Room below which the connections are [paced](Pipe::pace).
+const BURST_ROOM_BYTES: usize = 512 << 20;
 
 /// One of the two connections of a relayed Redis client: the client's own, or the one to the
 /// primary.
@@ -20,6 +26,9 @@ pub(super) struct Pipe {
     output: Vec<u8>,
     spare: Vec<u8>,
     is_sending: bool,
+    /// Length of the last payload that was handed to the driver.
+    payload_len: usize,
+    path: ReceivePath,
     is_other_paused: bool,
     /// Whether the paired connection will deliver no more bytes to forward.
     has_input_ended: bool,
@@ -43,6 +52,8 @@ impl Pipe {
             output: Vec::new(),
             spare: Vec::new(),
             is_sending: false,
+            payload_len: 0,
+            path: ReceivePath::default(),
             is_other_paused: false,
             has_input_ended: false,
             is_shut_down: false,
@@ -74,9 +85,38 @@ impl Pipe {
         self.output.len()
     }
 
-    /// Pauses the paired connection if too many bytes are unsent. Returns whether it is paused.
+    /// The buffered bytes, if some of them wait behind a send that has not completed.
+    pub(super) fn backlog(&self) -> usize {
+        let is_behind = self.is_sending && !self.output.is_empty();
+
+        if is_behind || self.output.len() > HIGH_WATER_BYTES {
+            self.output.len() + if self.is_sending { self.payload_len } else { 0 }
+        } else {
+            0
+        }
+    }
+
+    pub(super) fn is_paced(&self) -> bool {
+        self.path.is_paced()
+    }
+
+    /// Limits this connection, `key`, to one buffer per event loop iteration while the node has little
+    /// room. io_uring can otherwise deliver megabytes before a pause takes effect.
+    pub(super) fn pace(&mut self, driver: &mut impl Driver, key: ConnKey) {
+        if room::left(Need::Relay) < BURST_ROOM_BYTES {
+            self.path.pace(driver, key);
+        } else if self.path.is_paced() {
+            self.path.stop_pacing(driver, key);
+        }
+    }
+
+    /// Pauses the paired connection if too many bytes are unsent, or any wait on a node that is short
+    /// of room. Returns whether it is paused.
     pub(super) fn limit_input(&mut self, driver: &mut impl Driver) -> bool {
-        if self.output.len() > HIGH_WATER_BYTES && !self.is_other_paused {
+        let is_full =
+            self.output.len() > HIGH_WATER_BYTES || self.backlog() > 0 && room::is_short();
+
+        if is_full && !self.is_other_paused {
             self.is_other_paused = true;
             driver.pause(self.other);
         }
@@ -167,6 +207,7 @@ impl Relay {
         if !pipe.output.is_empty() {
             let bytes = std::mem::replace(&mut pipe.output, std::mem::take(&mut pipe.spare));
             pipe.has_sent = true;
+            pipe.payload_len = bytes.len();
             match cx.driver.send(key, Payload::new(bytes, Vec::new())) {
                 Some(payload) => pipe.recycle(payload),
                 None => pipe.is_sending = true,
