@@ -292,3 +292,32 @@ fn a_new_budget_holds_the_commands_of_the_turn_that_adopts_it() {
         assert!(pending(&scene.world) < 2 * BUDGET_BYTES, "{}", pending(&scene.world));
     });
 }
+
+/// Sends pops of twice the budget, and checks that all replies arrive after a pause.
+fn pop_and_read_later(scene: &mut Scene<'_>) {
+    const POPS: usize = 50;
+
+    let [admin, consumer, _] = scene.connect_to_each_shard();
+    scene.pipeline(&admin, &vec![format!("RPUSH queue {}", "v".repeat(10_000)); POPS]);
+    limit_clients(scene, &admin);
+
+    scene.send(&consumer, &["LPOP queue"; POPS]);
+    scene.send(&consumer, &["PING"]);
+    scene.world.node.net.borrow_mut().rates.window = 16 << 10;
+
+    for _ in 0..15 {
+        scene.world.node.net.borrow_mut().advance(Nanos(100 * Nanos::MILLISECOND.0));
+        scene.world.settle();
+    }
+    assert_eq!(evicted_clients(scene, &admin), "0", "{}", scene.label);
+    assert_ne!(scene.call(&admin, "LLEN queue"), ":0", "{}", scene.label);
+
+    let replies = scene.receive(&consumer, POPS + 1);
+    assert!(replies[..POPS].iter().all(|reply| reply.len() >= 10_000), "{}", scene.label);
+    assert_eq!(scene.call(&admin, "LLEN queue"), ":0", "{}", scene.label);
+}
+
+#[test]
+fn pops_wait_for_a_consumer_that_reads_late() {
+    with_placement(Placement::OneShard, 0..3, pop_and_read_later);
+}

@@ -85,6 +85,7 @@ impl RespServer {
 
     fn check_output<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let seconds = self.output_limit(cx, key).soft_seconds;
+        let may_time_out = seconds > 0 && !self.waits_only_to_pop(cx, key);
         let span = Nanos(u64::from(seconds) * Nanos::SECOND.0);
         let Some(conn) = self.conns.get(key) else { return };
         conn.timer = None;
@@ -94,7 +95,7 @@ impl RespServer {
         // A subscriber's output grows whether or not it reads, so progress does not excuse it.
         let moved = conn.send.look(cx.driver, key, cx.now.mono);
         let is_overdue = moved.max(conn.stall.last_progress).after(span) <= cx.now.mono;
-        if seconds > 0 && (conn.session.is_listening() || is_overdue) {
+        if may_time_out && (conn.session.is_listening() || is_overdue) {
             return self.close_for_limit(cx, key, Reason::Output);
         }
         conn.stall.is_stalled = moved.after(STALL_TIME) <= cx.now.mono;

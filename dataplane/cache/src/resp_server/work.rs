@@ -303,6 +303,7 @@ impl RespServer {
             || cx.shard.replica.is_some()
             || self.pause.is_some()
             || self.budget_hold.is_active()
+            || self.client_budget.is_tight()
             || !self.scripts.is_empty()
             || !cross.is_unused();
         if in_use || cx.now.mono < cross.next_unused_check {

@@ -119,6 +119,10 @@ impl RespServer {
         match self.conns.peek(key).filter(|conn| conn.reply.bytes.len() >= LONG_REPLY_BYTES) {
             Some(conn) => {
                 self.client_budget.update(conn);
+                if self.client_budget.holds_pops(conn) {
+                    // Only a routed request can wait.
+                    self.cross.get_or_insert_with(|| CrossShard::new(cx.shard.id, cx.now));
+                }
                 self.enforce_client_budget(cx);
             }
             None => self.check_client_budget(cx),

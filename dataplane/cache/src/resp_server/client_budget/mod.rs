@@ -126,6 +126,16 @@ impl ClientBudget {
         self.is_enabled() && self.total > self.share / 2
     }
 
+    /// Whether the pops of a client wait until it has read its replies. They must not take it above
+    /// the budget, since closing it would lose their elements.
+    #[inline]
+    pub(super) fn holds_pops(&self, conn: &Conn) -> bool {
+        self.is_tight()
+            && conn.pending_output() >= LONG_REPLY_BYTES
+            && conn.session.link.is_none()
+            && !conn.session.is_listening()
+    }
+
     /// Forgets a closed connection.
     pub(super) fn release(&mut self, key: ConnKey) {
         if self.is_enabled() {

@@ -297,11 +297,12 @@ fn is_split(shard: &Shard, session: &Session, spec: &'static CommandSpec, args: 
 }
 
 impl RespServer {
-    /// Whether the connection's requests may be held back by CLIENT PAUSE or a key rebalance, so
-    /// that they must run individually instead of as a multi-shard pipeline.
+    /// Whether the connection's requests may be held back by CLIENT PAUSE, the budget or a rebalance,
+    /// so that they must run individually instead of as a multi-shard pipeline.
     pub(in crate::resp_server) fn may_hold(&self, shard: &Shard, conn: &Conn) -> bool {
         self.pause.is_some()
             || self.budget_hold.is_active()
+            || self.client_budget.holds_pops(conn)
             || self.is_rebalancing()
             || shard.replica.is_some()
             || shard.lacks_port_slots(&conn.session)

@@ -75,6 +75,12 @@ pub(in crate::resp_server) struct Request<'a> {
 }
 
 impl Request<'_> {
+    /// Whether the command removes the elements that it returns, as LPOP, SPOP and ZMPOP do.
+    #[cold]
+    fn is_pop(&self) -> bool {
+        self.spec.is_some_and(|spec| spec.name.contains("pop"))
+    }
+
     fn queued(&self) -> QueuedRequest {
         QueuedRequest::new(self.spec, self.args.to_owned(), self.first)
     }
@@ -171,6 +177,12 @@ impl RespServer {
         conn.postponed =
             self.pause.is_some() && waits_for_pause(shard, &conn.session, request, now);
         if conn.postponed {
+            return Routed::Queued;
+        }
+        if self.client_budget.holds_pops(conn) && request.is_pop() {
+            // The next flush suspends the client, as above its output limit.
+            conn.stall.has_waiting_pop = true;
+            conn.send.enlist(conn.key, &mut self.dirty);
             return Routed::Queued;
         }
         if self.budget_hold.is_active() && self.budget_hold.intercept(handles, conn, request) {

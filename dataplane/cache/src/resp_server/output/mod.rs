@@ -33,6 +33,8 @@ pub(super) struct OutputStall {
     pub(super) is_stalled: bool,
     /// When the client exceeded its output limit, or last sent a substantial part of its pipeline.
     pub(super) last_progress: Nanos,
+    /// Whether a pop waits until all replies are sent. The client's soft limit is then zero.
+    pub(super) has_waiting_pop: bool,
 }
 
 #[inline]
@@ -180,6 +182,15 @@ impl RespServer {
         })
     }
 
+    /// Whether a client is suspended only for a waiting pop, and is within its soft output limit.
+    pub(super) fn waits_only_to_pop<D: Driver>(&self, cx: &Context<'_, D>, key: ConnKey) -> bool {
+        let soft = soft_limit(self.output_limit(cx, key), self.pending_output);
+
+        self.conns
+            .peek(key)
+            .is_some_and(|it| it.stall.has_waiting_pop && it.pending_output() <= soft)
+    }
+
     /// Updates the total of pending output, then applies the connection's output limit or finishes
     /// closing it.
     #[inline(always)]
@@ -195,7 +206,8 @@ impl RespServer {
             pending > soft_limit(limit, self.pending_output)
                 || limit.hard != 0 && pending > limit.hard as usize
         };
-        if conn.over_output_limit || conn.closing.is_some() || pending > 0 && exceeds_limit() {
+        let is_suspended = conn.over_output_limit || conn.stall.has_waiting_pop;
+        if is_suspended || conn.closing.is_some() || pending > 0 && exceeds_limit() {
             self.limit_output(cx, key, pending);
         }
     }
@@ -217,12 +229,15 @@ impl RespServer {
         if hard != 0 && pending > hard {
             return self.close_for_limit(cx, key, Reason::Output);
         }
+
+        let has_waiting_pop = conn.stall.has_waiting_pop;
+        let soft = if has_waiting_pop { 0 } else { soft };
         if !conn.over_output_limit && pending > soft {
             conn.over_output_limit = true;
             conn.stall.last_progress = cx.now.mono;
             self.pause(cx, key);
             self.watch_output(cx, key);
-        } else if conn.over_output_limit && pending <= soft / 2 {
+        } else if (conn.over_output_limit || has_waiting_pop) && pending <= soft / 2 {
             self.caught_up(cx, key);
         }
     }
@@ -231,6 +246,7 @@ impl RespServer {
     fn caught_up<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let Some(conn) = self.conns.get(key) else { return };
         (conn.over_output_limit, conn.stall.is_stalled) = (false, false);
+        conn.stall.has_waiting_pop = false;
         if let Some(timer) = conn.timer.take() {
             self.wheel.cancel(timer);
         }
