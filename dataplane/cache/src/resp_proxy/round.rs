@@ -12,6 +12,7 @@ use driver::ConnKey;
 use replication::millis;
 use shards::command::script_redirect;
 use shards::reply::{Protocol, Reply};
+use shards::room::{self, STEP_BYTES};
 use shards::stripes::{STRIPES, stripe_of};
 use shards::time::Nanos;
 
@@ -350,7 +351,7 @@ impl Round {
                 self.wave.has_redirected_blocking |= dispatch.lane == LinkKind::Private;
                 RequestState::Bounced
             }
-            Ok(_) if buffered > REREAD_BYTES && may_reread() => RequestState::Unsent,
+            Ok(_) if is_too_much_to_buffer(buffered) && may_reread() => RequestState::Unsent,
             Ok(_) if buffered > MAX_REPLY_BYTES => {
                 self.wave.has_overflowed = true;
                 RequestState::Unsent
@@ -491,6 +492,12 @@ impl Round {
             }
         }
     }
+}
+
+/// Whether a client with `buffered` bytes of replies should repeat its further reads later.
+#[inline]
+fn is_too_much_to_buffer(buffered: usize) -> bool {
+    buffered > STEP_BYTES && (buffered > REREAD_BYTES || room::is_short())
 }
 
 #[cfg(test)]
