@@ -12,7 +12,7 @@ use driver::ConnKey;
 use replication::millis;
 use shards::command::script_redirect;
 use shards::reply::{Protocol, Reply};
-use shards::room::{self, STEP_BYTES};
+use shards::room::{self, Need, STEP_BYTES};
 use shards::stripes::{STRIPES, stripe_of};
 use shards::time::Nanos;
 
@@ -56,6 +56,7 @@ const BLOCKED_TIME: Nanos = millis(250);
 const DENIED_TIMEOUT: Nanos = millis(1_000);
 
 const NO_PRIMARY: &[u8] = b"-CLUSTERDOWN The slot has no primary; `corelane status` shows why\r\n";
+const NO_ROOM: &[u8] = b"-OOM the node has no memory left for this reply\r\n";
 pub(super) const OUTCOME_UNKNOWN: &[u8] =
     b"-ERR The connection to the primary was lost; the command may or may not have been executed\r\n";
 const OVERTAKEN: &[u8] =
@@ -357,8 +358,10 @@ impl Round {
                 RequestState::Unsent
             }
             Ok(reply) => {
+                let is_refused = dispatch.is_repeatable && !has_room_for(reply);
+
                 self.wave.has_progress |= index == self.first_open;
-                self.store(reply)
+                self.store(if is_refused { NO_ROOM } else { reply })
             }
             Err(RequestFailure::Lost(primary)) if !dispatch.is_repeatable => {
                 self.lost_writes.add(primary);
@@ -498,6 +501,12 @@ impl Round {
 #[inline]
 fn is_too_much_to_buffer(buffered: usize) -> bool {
     buffered > STEP_BYTES && (buffered > REREAD_BYTES || room::is_short())
+}
+
+/// Whether the node has room for `reply`, and for its copy in the client's send buffer.
+#[inline]
+fn has_room_for(reply: &[u8]) -> bool {
+    reply.len() <= STEP_BYTES || room::has(Need::Work, 2 * reply.len())
 }
 
 #[cfg(test)]
