@@ -135,7 +135,7 @@ pub(crate) const NO_ROOM_SUFFIX: &str = " (the node's memory limit left the scri
 
 /// Maximum command errors recorded per script, which may loop on a failing call for minutes.
 const MAX_ERRORS: usize = 10_000;
-/// The bytes of an error that are recorded. The statistics read only its code, which is its first word.
+/// Maximum recorded length of an error. The statistics read only its first word, the code.
 pub(super) const MAX_COUNTED_BYTES: usize = 64;
 
 /// Whether a library function must not build a string of `bytes`.
@@ -160,7 +160,7 @@ pub(super) fn lacks_room_for_copy(bytes: usize) -> bool {
 /// Appends `bytes` to the string that a library function builds.
 ///
 /// # Errors
-/// If the node has no room for the longer string. It asks once for each [`STEP_BYTES`].
+/// If the node has no room for the longer string. Room is checked once per [`STEP_BYTES`].
 #[inline]
 pub(super) fn append(out: &mut Vec<u8>, bytes: &[u8]) -> Result<(), &'static str> {
     let len = out.len() + bytes.len();

@@ -17,6 +17,7 @@ use super::text::{Script, ScriptFlags};
 use super::{Caller, Pool};
 use crate::command::{
     Args, CommandError, CommandSpec, Flags, OwnedArgs, lookup, resolve, unknown_subcommand,
+    with_room_of,
 };
 use crate::ids::DbId;
 use crate::reply::{Protocol, Recipient, Reply};
@@ -408,9 +409,8 @@ impl ScriptRun {
         } else if args.inline_bytes() >= room::STEP_BYTES {
             let copied = CALL_COPIES * args.inline_bytes();
 
-            if !room::has(room::Need::Work, copied)
-                && !recipient.may_overdraw(args.inline_bytes(), copied)
-            {
+            let has_room = with_room_of(Some(spec), || room::has(room::Need::Work, copied));
+            if !has_room && !recipient.may_overdraw(args.inline_bytes(), copied) {
                 engine.exchange().has_lacked_room = true;
                 return Err(format!("ERR {NO_MEMORY}"));
             }

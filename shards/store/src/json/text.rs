@@ -282,6 +282,7 @@ impl<'a> TextWriter<'a> {
 
         // Counting the escapes takes time, so it is left out if they fit in any case.
         let escapes_fit = text.len() < room::STEP_BYTES
+            || self.max_len == usize::MAX
             || room::has(room::Need::Work, MAX_ESCAPE_BYTES * text.len());
         let len = if escapes_fit { text.len() } else { max_escaped_len(text) };
 

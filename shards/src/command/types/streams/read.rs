@@ -254,7 +254,7 @@ impl<'a> Request<'a> {
     }
 
     /// Replies with the consumer's own pending entries, for XREADGROUP with an explicit ID. The
-    /// stream appears in the reply even if there are none.
+    /// stream appears in the reply even if there are none, unless [`xread`] stops for lack of room.
     fn redeliver(
         &self,
         change: &mut StreamChange<'_>,
@@ -305,7 +305,7 @@ pub(crate) fn xread(c: &mut Context<'_>) -> Done {
 
     let (mark, mut found) = (c.reply.mark(), 0);
     for (n, start) in request.keys.clone().zip(&starts) {
-        // Each stream delivers an entry even without room, so the later ones wait for the next call.
+        // A stream delivers one entry even without room, so stop before the reply grows further.
         if request.caller.is_some() && exceeds_room(c.reply.copied_since(mark)) {
             break;
         }
