@@ -1,4 +1,4 @@
-//! Asks for room for the bytes that the relay buffers, and closes the slowest clients without any.
+//! Asks for room for the relay's buffers. Without room, closes the clients with the largest backlogs.
 
 use std::cmp::Reverse;
 

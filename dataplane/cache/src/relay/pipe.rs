@@ -110,8 +110,8 @@ impl Pipe {
         }
     }
 
-    /// Pauses the paired connection if too many bytes are unsent, or any wait on a node that is short
-    /// of room. Returns whether it is paused.
+    /// Pauses the paired connection if too many bytes are unsent, or if there is a backlog and the node
+    /// is short of room. Returns whether it is paused.
     pub(super) fn limit_input(&mut self, driver: &mut impl Driver) -> bool {
         let is_full =
             self.output.len() > HIGH_WATER_BYTES || self.backlog() > 0 && room::is_short();

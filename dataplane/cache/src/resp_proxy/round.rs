@@ -182,6 +182,8 @@ struct Wave {
     /// Whether a primary has redirected a command that may have blocked.
     has_redirected_blocking: bool,
     has_overflowed: bool,
+    /// Whether a reply has been dropped. The later reads are then repeated too, to keep their order.
+    has_dropped_reply: bool,
     /// Whether the oldest open request has got its reply, which ends a series of failures.
     has_progress: bool,
 }
@@ -352,7 +354,13 @@ impl Round {
                 self.wave.has_redirected_blocking |= dispatch.lane == LinkKind::Private;
                 RequestState::Bounced
             }
-            Ok(_) if is_too_much_to_buffer(buffered) && may_reread() => RequestState::Unsent,
+            Ok(_)
+                if (self.wave.has_dropped_reply || is_too_much_to_buffer(buffered))
+                    && may_reread() =>
+            {
+                self.wave.has_dropped_reply = true;
+                RequestState::Unsent
+            }
             Ok(_) if buffered > MAX_REPLY_BYTES => {
                 self.wave.has_overflowed = true;
                 RequestState::Unsent

@@ -186,9 +186,12 @@ impl RespServer {
     pub(super) fn waits_only_to_pop<D: Driver>(&self, cx: &Context<'_, D>, key: ConnKey) -> bool {
         let soft = soft_limit(self.output_limit(cx, key), self.pending_output);
 
-        self.conns
-            .peek(key)
-            .is_some_and(|it| it.stall.has_waiting_pop && it.pending_output() <= soft)
+        self.conns.peek(key).is_some_and(|conn| {
+            // A stalled client whose input is paused may be blocked in a write, and never read.
+            let is_deadlocked = conn.stall.is_stalled && conn.paused;
+
+            conn.stall.has_waiting_pop && conn.pending_output() <= soft && !is_deadlocked
+        })
     }
 
     /// Updates the total of pending output, then applies the connection's output limit or finishes

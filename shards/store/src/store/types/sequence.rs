@@ -94,7 +94,8 @@ const _: () = assert!(size_of::<Branch<f64>>() == 40, "the enum tag takes no ext
 #[derive(Debug)]
 struct Node<L>(Vec<Branch<L>>);
 
-/// The outer leaves keep their capacity, since loading also reserves a whole leaf at the growing end.
+/// The first and last leaf of each node keep their capacity, since loading reserves a whole leaf at
+/// the growing end.
 impl<L: Clone> Clone for Node<L> {
     fn clone(&self) -> Self {
         let copy_branch = |(index, branch): (usize, &Branch<L>)| match &branch.below {
