@@ -133,16 +133,15 @@ impl Container {
         reply.expect("a reply")
     }
 
-    /// Returns to the limit of `mix`, and waits until the node knows it.
+    /// Returns to the limit of `mix`, or as near as the node allows: it need not give back what it
+    /// took under a higher limit. Waits until the node knows the new limit.
     fn restore_limit(&self, mix: &Mix) {
-        let limit = mix.mebibytes << 20;
-
         // The kernel's own memory for the node, such as its page tables, takes over a unit.
-        self.expect("the node fits into its limit again", || {
-            self.group.anonymous_bytes() + 3 * Room::unit_of(limit) <= limit
-        });
-        self.group.lower_limit(mix.mebibytes);
+        let needed = self.group.anonymous_bytes() + 3 * Room::unit_of(mix.mebibytes << 20);
+        let mebibytes = mix.mebibytes.max(needed.div_ceil(1 << 20));
+        self.group.lower_limit(mebibytes);
 
+        let limit = mebibytes << 20;
         let metric = format!("\ncorelane_memory_available_bytes {limit}\n");
         self.expect("the node has read its limit", || {
             support::http::get(self.node.admin, "/metrics").2.contains(&metric)
