@@ -25,7 +25,6 @@ mod forwarding;
 mod functions;
 mod handover;
 mod incremental;
-mod kept_state;
 mod key_browser;
 mod key_search;
 mod limit_check;
@@ -40,6 +39,7 @@ mod redirect;
 mod rejection;
 mod renames;
 mod replica;
+mod retained_memory;
 mod sampled_stats;
 mod scripting;
 mod server;
@@ -81,7 +81,6 @@ use execution::{COMMAND_NS, MIN_ASKING_REPLY_BYTES, execute, execute_observed};
 pub use forwarding::{Combine, ProxyRoute, RelayRoute};
 pub use handover::Handover;
 pub use incremental::{IncrementalOp, STEP_ENTRIES};
-pub use kept_state::{DISCARDED_WATCH, has_room_to_block, kept_bytes};
 pub use key_browser::{KeyInfo, KeyQuery, KeyReport, ValuePreview};
 pub use key_search::KeySearch;
 pub use limit_check::LimitChecker;
@@ -107,6 +106,7 @@ pub use renames::{RenameError, Renames, lookup};
 pub use replica::{
     ReadTarget, execute_read, home_of_read, read_target, reads_from_replica, relayed_form,
 };
+pub use retained_memory::{DISCARDED_WATCH, has_room_to_block, kept_bytes};
 pub use scripting::{
     BUSY, FUNCTION_BUSY, is_function_call, is_one_step_script, learn_script, resume_script,
     script_context,

@@ -3,7 +3,7 @@
 #![forbid(unsafe_code)]
 
 use super::connection::{pubsub, transaction};
-use super::kept_state::{DISCARDED_WATCH, has_room_to_keep, kept_bytes};
+use super::retained_memory::{DISCARDED_WATCH, has_room_to_keep, kept_bytes};
 use super::{
     Args, Availability, CommandError, CommandSpec, DISCARDED_REQUEST, Flags, Flow, Shard, server,
 };
@@ -90,7 +90,7 @@ pub fn admit(
         true => shard.has_room_for(spec, args, now) || shard.has_room_to_move(spec),
         false if !spec.flags.has(Flags::MAY_GROW) || shard.memory_ceiling == 0 => true,
         false if spec.flags.has(Flags::KEEPS_ARGS) => {
-            return admit_kept_state(shard, session, spec, args, now, reply);
+            return admit_retaining(shard, session, spec, args, now, reply);
         }
         false => shard.has_room_to_change(args),
     };
@@ -105,7 +105,7 @@ pub fn admit(
 
 /// Like [`admit`], for a command with [`Flags::KEEPS_ARGS`] on a node whose memory is limited.
 #[inline(never)]
-fn admit_kept_state(
+fn admit_retaining(
     shard: &mut Shard,
     session: &mut Session,
     spec: &'static CommandSpec,

@@ -15,7 +15,7 @@ use crate::slot::slot_of;
 use crate::time::Now;
 
 use super::pubsub;
-use crate::command::kept_state::{has_room_to_keep, kept_bytes};
+use crate::command::retained_memory::{has_room_to_keep, kept_bytes};
 use crate::command::working_memory::{limit_queued_reply, with_room_of};
 use crate::command::{
     Args, Availability, COMMAND_NS, CommandError, CommandSpec, Context, Flags, Flow, Group, Shard,
