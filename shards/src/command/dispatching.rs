@@ -91,7 +91,7 @@ fn dispatch_slow(
             memcached::flow_after_rejection(session.protocol, args)
         }
         _ if session.transaction.is_some() && !spec.flags.has(Flags::IMMEDIATE) => {
-            transaction::queue(shard, session, spec, args, now, reply);
+            transaction::queue(shard, session, node, spec, args, now, reply);
             Flow::Done
         }
         _ if has_hooks => execute_observed(shard, session, node, (spec, args), now, reply, false),

@@ -36,7 +36,7 @@ pub(super) fn execute(
     base::spend(COMMAND_NS);
 
     // Within EXEC, the transaction was admitted as a whole and nothing is evicted.
-    if !in_exec && !admit(shard, session, (spec, args), now, reply) {
+    if !in_exec && !admit(shard, session, node, (spec, args), now, reply) {
         return Flow::Done;
     }
     shard.stats.commands.add(1);

@@ -84,6 +84,11 @@ pub trait NodeApi {
     /// Shuts the node down, like SIGTERM.
     fn shut_down(&mut self) {}
 
+    /// The size of a file in bytes, unless it is missing.
+    fn file_bytes(&self, _path: &Path) -> Option<u64> {
+        None
+    }
+
     /// Reads a small file, for ACL LOAD.
     ///
     /// # Errors

@@ -3,9 +3,10 @@
 #![forbid(unsafe_code)]
 
 use super::connection::{pubsub, transaction};
-use super::retained_memory::{DISCARDED_WATCH, has_room_to_keep, kept_bytes};
+use super::retained_memory::{DISCARDED_WATCH, has_room_to_keep, retained_bytes};
 use super::{
-    Args, Availability, CommandError, CommandSpec, DISCARDED_REQUEST, Flags, Flow, Shard, server,
+    Args, Availability, CommandError, CommandSpec, DISCARDED_REQUEST, Flags, Flow, NodeApi, Shard,
+    server,
 };
 use crate::reply::Reply;
 use crate::session::{ReplyMode, Session};
@@ -75,6 +76,7 @@ pub fn is_admissible(shard: &mut Shard, spec: &'static CommandSpec, now: Now) ->
 pub fn admit(
     shard: &mut Shard,
     session: &mut Session,
+    node: &dyn NodeApi,
     (spec, args): (&'static CommandSpec, &Args<'_>),
     now: Now,
     reply: &mut Reply,
@@ -88,9 +90,16 @@ pub fn admit(
 
     let has_room = match spec.flags.has(Flags::DENYOOM) {
         true => shard.has_room_for(spec, args, now) || shard.has_room_to_move(spec),
+        false
+            if spec.flags.has(Flags::WRITE)
+                && !args.blobs().is_empty()
+                && !shard.has_room_to_copy(spec, args) =>
+        {
+            false
+        }
         false if !spec.flags.has(Flags::MAY_GROW) || shard.memory_ceiling == 0 => true,
         false if spec.flags.has(Flags::KEEPS_ARGS) => {
-            return admit_retaining(shard, session, spec, args, now, reply);
+            return admit_retaining(shard, session, node, spec, args, now, reply);
         }
         false => shard.has_room_to_change(args),
     };
@@ -108,12 +117,13 @@ pub fn admit(
 fn admit_retaining(
     shard: &mut Shard,
     session: &mut Session,
+    node: &dyn NodeApi,
     spec: &'static CommandSpec,
     args: &Args<'_>,
     now: Now,
     reply: &mut Reply,
 ) -> bool {
-    if has_room_to_keep(session, spec, kept_bytes(shard, spec, args)) {
+    if has_room_to_keep(session, spec, retained_bytes(shard, node, spec, args)) {
         return true;
     }
 

@@ -9,7 +9,8 @@
 use base::room::{self, Need, STEP_BYTES};
 use store::Section;
 
-use super::{Args, CommandError, CommandSpec, Shard};
+use super::server::acl_file;
+use super::{Args, CommandError, CommandSpec, NodeApi, Shard};
 use crate::reply::Reply;
 use crate::session::Session;
 
@@ -25,6 +26,19 @@ const SMALL_SESSION_BYTES: usize = 4 << 10;
 const SHORT_LABEL_BYTES: usize = 256;
 
 /// The estimated memory that a command with [`KEEPS_ARGS`](super::Flags::KEEPS_ARGS) keeps on all shards.
+pub(super) fn retained_bytes(
+    shard: &Shard,
+    node: &dyn NodeApi,
+    spec: &CommandSpec,
+    args: &Args<'_>,
+) -> usize {
+    match spec.name {
+        "acl|load" => acl_file::load_bytes(shard, node),
+        _ => kept_bytes(shard, spec, args),
+    }
+}
+
+/// The estimated memory that a command keeps of its arguments on all shards.
 pub fn kept_bytes(shard: &Shard, spec: &CommandSpec, args: &Args<'_>) -> usize {
     let shards = usize::from(shard.partition.shards());
     let entries = |first| args.from(first).map(|name| ENTRY_BYTES + name.len()).sum::<usize>();

@@ -4,6 +4,7 @@ mod audit;
 mod changes;
 mod connections;
 mod definitions;
+mod long_names;
 mod memory;
 mod removals;
 mod replay;
@@ -77,6 +78,12 @@ impl NodeApi for Alone {
     }
     fn connections_refused(&self) -> u64 {
         0
+    }
+    fn file_bytes(&self, path: &std::path::Path) -> Option<u64> {
+        path.metadata().ok().map(|file| file.len())
+    }
+    fn read_file(&self, path: &std::path::Path) -> std::io::Result<Vec<u8>> {
+        std::fs::read(path)
     }
     fn resident_bytes(&self) -> u64 {
         0

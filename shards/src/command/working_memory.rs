@@ -6,8 +6,9 @@
 #![forbid(unsafe_code)]
 
 use base::room::{self, Need, Reservation, STEP_BYTES};
+use store::Key;
+use store::journal::NAME_COPIES;
 use store::snapshot::pauses_writes;
-use store::{Blob, Key};
 
 use super::connection::transaction;
 use super::{
@@ -15,7 +16,7 @@ use super::{
     Shard,
 };
 use crate::reply::{Guard, LONG_BYTES, Mark, Recipient, Reply, small_work_bytes};
-use crate::session::Session;
+use crate::session::{Session, Transaction};
 
 /// The name of the command that stands in for a request which was discarded for lack of memory. It is
 /// unknown, so its error keeps its place among the replies, and aborts an open transaction.
@@ -25,6 +26,8 @@ pub const DISCARDED_REQUEST: &[u8] = b"(discarded for lack of memory)";
 pub(super) const ELEMENT_BYTES: usize = 96;
 /// Number of arguments up to which a request without large ones is short.
 const FEW_ARGS: usize = 8;
+/// The length from which the copies of a key's name need room.
+const LONG_NAME_BYTES: usize = 32 << 10;
 
 /// Asks for the `bytes` that a command is about to allocate. They count as used until it ends.
 #[inline]
@@ -44,13 +47,33 @@ pub fn with_room_of<T>(spec: Option<&CommandSpec>, ask: impl FnOnce() -> T) -> T
     if runs_when_full { room::with_reserve(ask) } else { ask() }
 }
 
-/// The memory of the copies of a request's large arguments, except for those that its command asks for.
-/// Keys, names and members to remove go into the journal, notifications, logs and other shards.
+/// The memory of the copies of a command's long key names, in the journal, notifications, logs and
+/// other shards.
+#[inline]
+pub(crate) fn name_copy_bytes(spec: &CommandSpec, args: &Args<'_>) -> usize {
+    if args.blobs().is_empty() && args.inline_bytes() < LONG_NAME_BYTES {
+        return 0;
+    }
+
+    name_copies(spec) * long_name_bytes(spec, args)
+}
+
+/// A command that may create a key asks for one more copy, so that a DEL of that key will fit.
+fn name_copies(spec: &CommandSpec) -> usize {
+    NAME_COPIES + usize::from(spec.may_write() && !spec.flags.has(Flags::ALLOW_FULL))
+}
+
+#[inline(never)]
+fn long_name_bytes(spec: &CommandSpec, args: &Args<'_>) -> usize {
+    spec.keys.of(args).map(|n| args.at(n).len()).filter(|len| *len >= LONG_NAME_BYTES).sum()
+}
+
+/// The memory of the copies of a request's large arguments, except for those that its command asks for:
+/// the names of keys, and others such as members to remove.
 pub fn incidental_copy_bytes(spec: &CommandSpec, args: &Args<'_>) -> usize {
-    const KEY_COPIES: usize = 6;
     const OTHER_COPIES: usize = 3;
 
-    if !spec.takes(args.len()) {
+    if args.blobs().is_empty() || !spec.takes(args.len()) {
         return 0;
     }
 
@@ -59,9 +82,16 @@ pub fn incidental_copy_bytes(spec: &CommandSpec, args: &Args<'_>) -> usize {
         || spec.request_policy == RequestPolicy::Channel
         || spec.flags.has(Flags::READONLY) && spec.keys.first > 0;
     let value_copies = if asks_for_values { 0 } else { OTHER_COPIES };
-    let key_bytes: usize = spec.keys.of(args).filter_map(|n| args.blob(n)).map(Blob::len).sum();
 
-    KEY_COPIES * key_bytes + value_copies * args.large_value_bytes().saturating_sub(key_bytes)
+    let name_bytes = long_name_bytes(spec, args);
+    let value_bytes = args.large_value_bytes().saturating_sub(name_bytes);
+
+    name_copies(spec) * name_bytes + value_copies * value_bytes
+}
+
+/// The [`incidental_copy_bytes`] of all commands of a transaction.
+fn queued_copy_bytes(queued: &Transaction) -> usize {
+    queued.queue.iter().map(|(spec, args)| incidental_copy_bytes(spec, &args.as_args())).sum()
 }
 
 /// Whether a command on several shards must run alone, since it needs [`reserve_for_operation`].
@@ -117,7 +147,7 @@ fn reserve_for_long_operation(
         None => 2 * copy_bytes(args),
     };
     let written = match queued {
-        Some(queued) => transaction::write_bytes(shard, queued),
+        Some(queued) => transaction::write_bytes(shard, queued) + queued_copy_bytes(queued),
         None if spec.flags.has(Flags::DENYOOM) => shard.write_bytes(spec, args),
         None => 0,
     };
@@ -126,6 +156,32 @@ fn reserve_for_long_operation(
         return Ok(Reservation::default());
     }
 
+    // This shard makes the copies at once.
+    reserve(shard, spec, queued, bytes).inspect(|it| it.claim_part(copied))
+}
+
+/// The room for the copies of the large arguments in a transaction on one shard.
+#[cold]
+pub(super) fn reserve_for_queued_copies(
+    shard: &Shard,
+    exec: &CommandSpec,
+    queued: &Transaction,
+) -> Result<Reservation, CommandError> {
+    let bytes = queued_copy_bytes(queued);
+    if shard.memory_ceiling == 0 || bytes < small_work_bytes() {
+        return Ok(Reservation::default());
+    }
+
+    reserve(shard, exec, Some(queued), bytes)
+}
+
+/// Reserves `bytes` for the command `spec`, or for the `queued` commands if it is EXEC.
+fn reserve(
+    shard: &Shard,
+    spec: &CommandSpec,
+    queued: Option<&Transaction>,
+    bytes: usize,
+) -> Result<Reservation, CommandError> {
     let runs_when_full = |spec: &CommandSpec| spec.flags.has(Flags::ALLOW_FULL);
     let may_use_reserve = match queued {
         Some(queued) => queued.queue.iter().all(|(spec, _)| runs_when_full(spec)),
@@ -134,8 +190,7 @@ fn reserve_for_long_operation(
     let reserve = || Reservation::new(Need::Work, bytes);
     let reservation = if may_use_reserve { room::with_reserve(reserve) } else { reserve() };
 
-    // This shard makes the copies at once.
-    reservation.inspect(|it| it.claim_part(copied)).ok_or_else(|| {
+    reservation.ok_or_else(|| {
         shard.refused_bytes.set(bytes);
         shard.count_lack_of_room(spec);
 
@@ -343,7 +398,17 @@ impl Shard {
     pub(super) fn has_room_to_store(&self, spec: &CommandSpec, args: &Args<'_>) -> bool {
         self.memory_ceiling == 0
             || args.len() <= FEW_ARGS && args.blobs().is_empty()
-            || self.claim_for_write(self.write_bytes(spec, args))
+            || self.claim_for_write(self.write_bytes(spec, args) + name_copy_bytes(spec, args))
+    }
+
+    /// Whether the node has room for the copies of the large arguments of a write that adds no data.
+    /// Other requests may have used up the room that the parser has found for them.
+    #[cold]
+    pub(super) fn has_room_to_copy(&self, spec: &CommandSpec, args: &Args<'_>) -> bool {
+        // A memcached command asks for its value itself, and its key is short.
+        self.memory_ceiling == 0
+            || spec.group == Group::Memcached
+            || with_room_of(Some(spec), || room::take(incidental_copy_bytes(spec, args)))
     }
 
     /// Whether the node has room for a command with [`Flags::MAY_GROW`]. It is refused only when all
@@ -395,6 +460,10 @@ impl Shard {
             Group::Generic if args.get(3).is_some_and(|it| it.first() == Some(&STRING_PAYLOAD)) => {
                 overhead + (copies + 1) * bytes
             }
+            // Each change has a record of its own, with the key's name.
+            _ if matches!(spec.name, "hsetex" | "bitfield") => {
+                overhead + (copies + 1) * (bytes + args.len() * args.at(1).len())
+            }
             Group::Json | Group::Generic => overhead + (copies + EXPANSION) * bytes,
             _ => overhead + (copies + 1) * bytes,
         }
@@ -409,8 +478,18 @@ impl Shard {
         spec: &CommandSpec,
         args: &Args<'_>,
     ) {
-        if !reservation.is_empty() && spec.flags.has(Flags::DENYOOM) {
-            reservation.claim_part(self.write_bytes(spec, args));
+        if !reservation.is_empty() {
+            self.claim_part_of(reservation, spec, args);
+        }
+    }
+
+    #[inline(never)]
+    fn claim_part_of(&self, reservation: &Reservation, spec: &CommandSpec, args: &Args<'_>) {
+        let written = if spec.flags.has(Flags::DENYOOM) { self.write_bytes(spec, args) } else { 0 };
+        let bytes = written + incidental_copy_bytes(spec, args);
+
+        if bytes > 0 {
+            reservation.claim_part(bytes);
         }
     }
 

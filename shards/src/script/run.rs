@@ -16,8 +16,8 @@ use super::engine::{Engine, Event, NO_MEMORY, SLICE_NS};
 use super::text::{Script, ScriptFlags};
 use super::{Caller, Pool};
 use crate::command::{
-    Args, CommandError, CommandSpec, Flags, OwnedArgs, lookup, resolve, unknown_subcommand,
-    with_room_of,
+    Args, CommandError, CommandSpec, Flags, OwnedArgs, lookup, name_copy_bytes, resolve,
+    unknown_subcommand, with_room_of,
 };
 use crate::ids::DbId;
 use crate::reply::{Protocol, Recipient, Reply};
@@ -391,7 +391,8 @@ impl ScriptRun {
             self.written_bytes += args.inline_bytes() + WRITE_BYTES;
 
             // The call is copied on its way to another shard, too.
-            let copied = WRITE_COPIES * (self.written_bytes + args.inline_bytes());
+            let copied = WRITE_COPIES * (self.written_bytes + args.inline_bytes())
+                + name_copy_bytes(spec, &args);
             if self.written_bytes >= room::STEP_BYTES
                 && !room::has(room::Need::Work, copied)
                 && !recipient.may_overdraw(self.written_bytes, copied)
@@ -407,7 +408,7 @@ impl ScriptRun {
                 return Err(format!("ERR {NO_MEMORY}"));
             }
         } else if args.inline_bytes() >= room::STEP_BYTES {
-            let copied = CALL_COPIES * args.inline_bytes();
+            let copied = CALL_COPIES * args.inline_bytes() + name_copy_bytes(spec, &args);
 
             let has_room = with_room_of(Some(spec), || room::has(room::Need::Work, copied));
             if !has_room && !recipient.may_overdraw(args.inline_bytes(), copied) {

@@ -196,7 +196,9 @@ impl Watch {
 
             let longest = held.keys.min(LONGEST_ELEMENT.bytes() as u64);
             let key_shards = self.sum(|shard| shard.shard_stats.key_shards.get()).max(1);
+            let longest_name = held.keys.min(LONGEST_ELEMENT.name_bytes() as u64);
             let kept = policy::room_for_copies(longest, key_shards, reading.limit)
+                .max(policy::room_for_removal(longest_name, reading.limit))
                 + policy::room_for_clients(self.clients());
             self.source.kept_for_copies.store(kept, Relaxed);
 

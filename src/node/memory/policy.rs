@@ -2,6 +2,7 @@
 
 use base::room::{AMPLE_BYTES, Need, Room};
 use dataplane::shard::MemoryLimits;
+use store::journal::NAME_COPIES;
 
 /// While writers wait for room, each sample lowers the ceiling of the keys by a unit divided by this.
 const SHEDDING_DIVISOR: u64 = 8;
@@ -114,6 +115,15 @@ pub(super) fn room_for_copies(longest_element: u64, shards: u64, limit: u64) -> 
     if longest_element > unit { kept.max(huge) } else { kept }
 }
 
+/// The further bytes that keys and caches must leave free of `limit`, so that the key with the longest
+/// name can be deleted.
+pub(super) fn room_for_removal(longest_name: u64, limit: u64) -> u64 {
+    // The request holds the name, too, and the last key may exceed the ceiling.
+    let copies = NAME_COPIES as u64 + 2;
+
+    (copies * longest_name).saturating_sub(Room::unit_of(limit))
+}
+
 /// The bytes that keys and caches must leave free for idle clients, which may all become active at once.
 pub(super) fn room_for_clients(clients: u64) -> u64 {
     /// The pages that a short request and its reply take.
@@ -173,6 +183,13 @@ mod tests {
         let kept = |element| room_for_copies(element, 1, 1_000 * MB) / MB;
 
         assert_eq!([2 * MB, 10 * MB, 30 * MB, 100 * MB].map(kept), [0, 60, 60, 200]);
+    }
+
+    #[test]
+    fn only_long_names_take_room_from_the_keys() {
+        let kept = |name| room_for_removal(name, 1_000 * MB) / MB;
+
+        assert_eq!([MB, 10 * MB].map(kept), [0, 70]);
     }
 
     #[test]

@@ -17,8 +17,8 @@ const ELEMENT_BYTES: usize = 1_000;
 const ELEMENTS: usize = VALUE_BYTES / ELEMENT_BYTES;
 
 /// Pipelines, in which `@` stands for keys of several shards. `VALUE` is one long argument, and
-/// `ELEMENTS`, `KEYS` and `PAIRS` are many short ones.
-const PIPELINES: [&str; 16] = [
+/// `ELEMENTS`, `KEYS` and `PAIRS` are many short ones. `NAME@` is the long name of a key.
+const PIPELINES: [&str; 23] = [
     // The long elements are gone again before the journal is long enough for a snapshot.
     "HSET f@ field VALUE; HGET f@ field; DEL f@",
     "SADD m@ VALUE; SMOVE m@ t@ VALUE; SPOP t@",
@@ -36,6 +36,14 @@ const PIPELINES: [&str; 16] = [
     "EVAL return(redis.call('set',KEYS[1],ARGV[1])) 1 s@ VALUE",
     "BITOP OR t s@ sa",
     "PING VALUE; ECHO VALUE",
+    "FLUSHALL; CONFIG SET notify-keyspace-events KEA",
+    "SET NAME@ 1; GET NAME@; SCAN 0; RANDOMKEY; RENAME NAME@ t; RENAME t NAME@",
+    "SAVE; DEL NAME@",
+    "RPUSH NAME@ KEYS; RPUSH NAME@ ELEMENTS; SAVE; DEL NAME@; SADD NAME@ KEYS; DEL NAME@",
+    "MULTI; SET NAME@ 1; INCR NAME@; DEL NAME@; EXEC",
+    "EVAL return(redis.call('set',KEYS[1],1)) 1 NAME@",
+    // The key expires while the client waits.
+    "PEXPIRE NAME@ 1; BLPOP missing 0.1",
 ];
 
 fn arguments(line: &str) -> Vec<String> {
@@ -47,6 +55,7 @@ fn arguments(line: &str) -> Vec<String> {
         "KEYS" => (0..ELEMENTS).map(key).collect(),
         "ELEMENTS" => (0..ELEMENTS).map(element).collect(),
         "PAIRS" => (0..ELEMENTS).flat_map(|n| [key(n), element(n)]).collect(),
+        _ if word.starts_with("NAME") => vec![word.repeat(VALUE_BYTES / word.len())],
         _ => vec![word.to_owned()],
     };
     line.split(' ').flat_map(expand).collect()

@@ -15,12 +15,12 @@ use crate::slot::slot_of;
 use crate::time::Now;
 
 use super::pubsub;
-use crate::command::retained_memory::{has_room_to_keep, kept_bytes};
-use crate::command::working_memory::{limit_queued_reply, with_room_of};
+use crate::command::retained_memory::{has_room_to_keep, retained_bytes};
+use crate::command::working_memory::{limit_queued_reply, reserve_for_queued_copies, with_room_of};
 use crate::command::{
-    Args, Availability, COMMAND_NS, CommandError, CommandSpec, Context, Flags, Flow, Group, Shard,
-    WriteBarrier, access, count_error_in_transaction, databases, execute, execute_observed,
-    observers, select_of,
+    Args, Availability, COMMAND_NS, CommandError, CommandSpec, Context, Flags, Flow, Group,
+    NodeApi, Shard, WriteBarrier, access, count_error_in_transaction, databases, execute,
+    execute_observed, observers, select_of,
 };
 
 type Done = Result<(), CommandError>;
@@ -32,6 +32,7 @@ pub(crate) const MAX_QUEUED_BYTES: usize = 1 << 30;
 pub(crate) fn queue(
     shard: &mut Shard,
     session: &mut Session,
+    node: &dyn NodeApi,
     spec: &'static CommandSpec,
     args: &Args<'_>,
     now: Now,
@@ -39,7 +40,7 @@ pub(crate) fn queue(
 ) {
     base::spend(COMMAND_NS);
 
-    if spec.flags.has(Flags::KEEPS_ARGS) && !has_room_to_queue(shard, session, spec, args) {
+    if spec.flags.has(Flags::KEEPS_ARGS) && !has_room_to_queue(shard, session, node, spec, args) {
         session.transaction.iter_mut().for_each(|transaction| transaction.abort());
         return shard.refuse_for_memory(reply);
     }
@@ -94,13 +95,15 @@ pub(crate) fn queue(
 fn has_room_to_queue(
     shard: &Shard,
     session: &mut Session,
+    node: &dyn NodeApi,
     spec: &CommandSpec,
     args: &Args<'_>,
 ) -> bool {
     let transaction = session.transaction.as_mut().filter(|_| shard.memory_ceiling > 0);
     let Some(transaction) = transaction else { return true };
 
-    transaction.kept_bytes += kept_bytes(shard, spec, args);
+    let added = retained_bytes(shard, node, spec, args);
+    transaction.kept_bytes = transaction.kept_bytes.saturating_add(added);
     let bytes = transaction.kept_bytes;
     has_room_to_keep(session, spec, bytes)
 }
@@ -241,7 +244,7 @@ pub(crate) fn exec(c: &mut Context<'_>) -> Done {
         false => Some(Reservation::default()),
     };
     c.shard.transaction_has_room = reservation.is_some();
-    let reservation = reservation.unwrap_or_default();
+    let mut reservation = reservation.unwrap_or_default();
 
     // Looking a watched key up removes it if it has expired, which breaks the watch.
     for (db, bytes) in c.session.watched.iter() {
@@ -265,6 +268,9 @@ pub(crate) fn exec(c: &mut Context<'_>) -> Done {
     let specs = transaction.queue.iter().map(|(spec, _)| *spec);
     if let Some(rejection) = rejection(c.shard, specs, |shard| shard.transaction_has_room) {
         return Err(rejection);
+    }
+    if transaction.large_value_bytes > 0 {
+        reservation.merge(reserve_for_queued_copies(c.shard, c.spec, &transaction)?);
     }
 
     let mut barrier = WriteBarrier::default();

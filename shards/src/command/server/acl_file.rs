@@ -7,15 +7,19 @@
 
 use std::path::PathBuf;
 
+use base::room::{self, Need};
 use store::Section;
+use store::config_text::{self, MAX_FILE_BYTES};
 
 use crate::acl::DEFAULT_USER;
 use crate::acl::file::{ConfiguredUsers, plain_words};
-use crate::command::{CommandError, Context, Shard};
+use crate::command::{CommandError, Context, NodeApi, Shard};
 
 /// Name prefix of the stored entries in [`Section::Setting`] that record ACL users as a
 /// configuration file defined them.
 pub(super) const CONFIGURED: &[u8] = b"user ";
+/// The copies of a rule's text on one shard: parsed, encoded, stored twice, and in the journal's buffer.
+const TEXT_COPIES: usize = 8;
 
 fn acl_file(c: &Context<'_>) -> Result<PathBuf, CommandError> {
     c.shard.settings.redis_server.as_ref().and_then(|it| it.acl_file.clone()).ok_or(CommandError::Text(
@@ -23,6 +27,47 @@ fn acl_file(c: &Context<'_>) -> Result<PathBuf, CommandError> {
          the ACL SETUSER command and then issue a CONFIG REWRITE (assuming you have a configuration \
          file set) in order to store users in the configuration.",
     ))
+}
+
+/// The estimated memory that ACL LOAD takes on all shards, each of which reads and parses the file.
+/// It is 0 for a small file, since that must be able to revoke rights on a full node.
+pub(in crate::command) fn load_bytes(shard: &Shard, node: &dyn NodeApi) -> usize {
+    /// The memory that a shard may take for a small file.
+    const SMALL_BYTES: usize = 128 << 10;
+
+    let server = shard.settings.redis_server.as_ref();
+    let Some(path) = server.and_then(|it| it.acl_file.as_ref()) else { return 0 };
+    let shards = usize::from(shard.partition.shards());
+
+    let file_bytes = node.file_bytes(path).unwrap_or(0).min(MAX_FILE_BYTES as u64) as usize;
+    if file_bytes > SMALL_BYTES && !room::has(Need::Buffer, file_bytes) {
+        return shards * TEXT_COPIES * file_bytes;
+    }
+
+    // The command itself reports an unreadable file.
+    let bytes = node.read_file(path).map_or(0, |text| parsed_bytes(&text));
+    if bytes > SMALL_BYTES { shards * bytes } else { 0 }
+}
+
+/// The estimated memory of one shard's users from the `text` of an ACL file.
+fn parsed_bytes(text: &[u8]) -> usize {
+    /// The memory of a user or a further selector, which has a flag for each command.
+    const SELECTOR_BYTES: usize = 1_536;
+    /// The memory of a password, of which each copy is a hash in hexadecimal digits.
+    const PASSWORD_BYTES: usize = 512;
+    const RULE_BYTES: usize = 96;
+
+    let word_bytes = |word: &[u8]| match word.first() {
+        None => 0,
+        Some(b'(') => SELECTOR_BYTES,
+        Some(b'>') => PASSWORD_BYTES,
+        Some(_) => RULE_BYTES + TEXT_COPIES * word.len(),
+    };
+    let user_bytes = |line: &[u8]| {
+        SELECTOR_BYTES + line.split(u8::is_ascii_whitespace).map(word_bytes).sum::<usize>()
+    };
+
+    text.len() + config_text::lines(text).map(|(_, line)| user_bytes(line)).sum::<usize>()
 }
 
 pub(crate) fn load(c: &mut Context<'_>) -> Result<(), CommandError> {

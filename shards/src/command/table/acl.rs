@@ -50,7 +50,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .forward(ProxyRoute::AnyPrimary, RelayRoute::Opaque)
         .doc("6.0.0", "O(N) in the number of users", "Lists all users with their rules."),
     command("acl|load", 2, "", acl_file::load)
-        .is(Group::Server, ADMIN, KeySpec::NONE)
+        .is(Group::Server, &[all(ADMIN), Flags::KEEPS_ARGS], KeySpec::NONE)
         .forward(ProxyRoute::Unsupported, RelayRoute::Opaque)
         .request_policy(RequestPolicy::AllShards(ResponsePolicy::Catalog))
         .doc("6.0.0", "O(N) in the number of users", "Replaces all users with those in the `aclfile` of \

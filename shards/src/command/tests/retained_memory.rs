@@ -1,8 +1,14 @@
 //! The state outside the keys on a node that is short of room.
 
+use std::path::PathBuf;
+
+use base::ids::{ShardId, SlotId};
 use base::room::{Room, with_source};
+use store::journal::Recorder;
 
 use super::*;
+use crate::settings::RedisServer;
+use crate::test_allocator::peak_growth;
 
 const UNIT: u64 = 2 << 20;
 
@@ -168,4 +174,65 @@ fn a_long_line_for_monitors_is_truncated_without_room() {
 
     let line = with_source(three_units, || quote(1));
     assert!(line.len() < 5_000 && line.ends_with(b"\"(truncated)\""));
+}
+
+/// A client of a node whose ACL file has `count` users with these `rules`. The caller removes the file.
+fn client_with_acl_file(test: &str, count: usize, rules: &str) -> (Client, PathBuf) {
+    let path = std::env::temp_dir().join(format!("corelane-{test}-{}.acl", std::process::id()));
+    let lines: Vec<_> = (0..count).map(|n| format!("user u{n} on {rules}\n")).collect();
+    std::fs::write(&path, lines.concat()).unwrap();
+
+    let server = RedisServer { acl_file: Some(path.clone()), ..RedisServer::default() };
+    let mut client = client_near_limit();
+    client.shard.settings.redis_server = Some(server);
+    (client, path)
+}
+
+#[test]
+fn only_a_small_acl_file_is_loaded_without_room() {
+    let (mut client, path) = client_with_acl_file("refused", 5_000, ">secret ~cache:* +get");
+    client.run_line("ACL SETUSER ann on");
+    let users = client.run_line("ACL USERS");
+
+    for source in [no_room, spare_room] {
+        with_source(source, || {
+            assert!(client.run_line("ACL LOAD").starts_with("-OOM"));
+            assert!(client.run_atomically("ACL LOAD").starts_with("-EXECABORT"));
+        });
+        assert_eq!(client.run_line("ACL USERS"), users);
+    }
+
+    assert_eq!(client.run_line("ACL LOAD"), "+OK");
+    assert!(client.run_line("ACL USERS").starts_with("*5001 "));
+
+    std::fs::write(&path, "user ann on\n").unwrap();
+    assert_eq!(with_source(no_room, || client.run_line("ACL LOAD")), "+OK");
+    assert_eq!(client.run_line("ACL USERS"), users);
+    std::fs::remove_file(path).unwrap();
+}
+
+#[test]
+fn acl_load_asks_for_its_memory_but_not_for_much_more() {
+    let many = |rule: fn(usize) -> String| (0..50).map(rule).collect::<Vec<_>>().join(" ");
+    let files = [
+        "+get".to_owned(),
+        format!("~{}", "k".repeat(5_000)),
+        many(|n| format!("~{n}")),
+        many(|n| format!(">{n}")),
+        many(|n| format!("(~{n})")),
+    ];
+
+    let estimates = files.map(|rules| {
+        let (mut client, path) = client_with_acl_file("estimate", 200, &rules);
+        let recorder = Recorder::new(ShardId(0));
+        client.shard.store.record_changes(recorder, SlotId::FIRST..=SlotId::LAST);
+
+        let asked = server::acl_file::load_bytes(&client.shard, &Alone::default());
+        let peak = peak_growth(|| assert_eq!(client.run_line("ACL LOAD"), "+OK"));
+        std::fs::remove_file(path).unwrap();
+
+        asked as f64 / peak as f64
+    });
+
+    assert!(estimates.iter().all(|ratio| (1.0..3.0).contains(ratio)), "{estimates:?}");
 }

@@ -2,6 +2,7 @@
 //!
 //! A record cannot divide an element. A snapshot, a start and a resync therefore hold copies of it,
 //! for which the node must keep room. A snapshot visits every element, so it forgets removed ones.
+//! The long name of a key counts as an element, and needs further room for the key's removal.
 
 #![forbid(unsafe_code)]
 
@@ -9,6 +10,8 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use base::room::{self, Need};
 
+/// The copies of a key's name that one change makes, for the journal, replicas and notifications.
+pub const NAME_COPIES: usize = 6;
 /// Copies in one place take at most the node's room divided by this, since they pass several queues.
 const ROOM_DIVISOR: usize = 4;
 
@@ -18,48 +21,93 @@ pub static LONGEST_ELEMENT: LongestElement = LongestElement::new();
 /// The type of [`LONGEST_ELEMENT`].
 #[derive(Debug)]
 pub struct LongestElement {
-    /// The longest element since the latest snapshot began.
+    elements: MaxLength,
+    names: MaxLength,
+}
+
+#[derive(Debug)]
+struct MaxLength {
+    /// The maximum since the latest snapshot began.
     recent: AtomicUsize,
-    /// The longest element before that, until a snapshot is complete.
+    /// The maximum before that, until a snapshot is complete.
     earlier: AtomicUsize,
 }
 
-impl LongestElement {
+impl MaxLength {
     const fn new() -> Self {
         Self { recent: AtomicUsize::new(0), earlier: AtomicUsize::new(0) }
     }
 
-    /// The length in bytes. Elements that are shorter than 255 bytes do not count.
-    pub fn bytes(&self) -> usize {
+    fn get(&self) -> usize {
         self.recent.load(Relaxed).max(self.earlier.load(Relaxed))
     }
 
-    /// How many copies of such an element a step or a queue may hold now, from 1 to `max`.
-    pub fn affordable(&self, max: usize) -> usize {
-        (room::left(Need::Work) / ROOM_DIVISOR / self.bytes().max(1)).clamp(1, max)
-    }
-
-    /// Forgets elements that must have been removed, since all keys together take only `key_bytes`.
-    pub fn limit_to(&self, key_bytes: usize) {
-        self.recent.fetch_min(key_bytes, Relaxed);
-        self.earlier.fetch_min(key_bytes, Relaxed);
-    }
-
     #[inline]
-    pub(super) fn note(&self, len: usize) {
+    fn note(&self, len: usize) {
         // The shards share this cache line, so it is rarely written.
         if len > self.recent.load(Relaxed) {
             self.recent.fetch_max(len, Relaxed);
         }
     }
+}
+
+impl LongestElement {
+    const fn new() -> Self {
+        Self { elements: MaxLength::new(), names: MaxLength::new() }
+    }
+
+    /// The length in bytes. Elements that are shorter than 255 bytes do not count.
+    pub fn bytes(&self) -> usize {
+        self.elements.get().max(self.names.get())
+    }
+
+    /// The length of the longest name of a key. Names that lie within their entries do not count.
+    pub fn name_bytes(&self) -> usize {
+        self.names.get()
+    }
+
+    /// How many records with such an element a queue may hold now, from 1 to `max`.
+    pub fn affordable(&self, max: usize) -> usize {
+        affordable_copies(self.bytes(), max)
+    }
+
+    /// How many elements one record may hold now, from 1 to `max`. They share the key's name.
+    pub(crate) fn affordable_items(&self, max: usize) -> usize {
+        affordable_copies(self.elements.get(), max)
+    }
+
+    /// Forgets elements that must have been removed, since all keys together take only `key_bytes`.
+    pub fn limit_to(&self, key_bytes: usize) {
+        for length in [&self.elements, &self.names] {
+            length.recent.fetch_min(key_bytes, Relaxed);
+            length.earlier.fetch_min(key_bytes, Relaxed);
+        }
+    }
+
+    #[inline]
+    pub(super) fn note(&self, len: usize) {
+        self.elements.note(len);
+    }
+
+    #[inline]
+    pub(crate) fn note_name(&self, len: usize) {
+        self.names.note(len);
+    }
 
     pub(crate) fn begin_snapshot(&self) {
-        self.earlier.fetch_max(self.recent.swap(0, Relaxed), Relaxed);
+        for length in [&self.elements, &self.names] {
+            length.earlier.fetch_max(length.recent.swap(0, Relaxed), Relaxed);
+        }
     }
 
     pub(crate) fn complete_snapshot(&self) {
-        self.earlier.store(0, Relaxed);
+        self.elements.earlier.store(0, Relaxed);
+        self.names.earlier.store(0, Relaxed);
     }
+}
+
+fn affordable_copies(bytes: usize, max: usize) -> usize {
+    (room::left(Need::Work) / ROOM_DIVISOR / bytes.max(1)).clamp(1, max)
 }
 
 #[cfg(test)]
@@ -79,5 +127,23 @@ mod tests {
 
         longest.complete_snapshot();
         assert_eq!(longest.bytes(), 500);
+    }
+
+    #[test]
+    fn a_long_name_limits_the_records_of_a_queue_but_not_the_items_of_a_record() {
+        let longest = LongestElement::new();
+        longest.note_name(1 << 40);
+
+        let source = || {
+            Some(room::Room { free: 1 << 40, unit: 1, has_mostly_keys: true, kept_for_copies: 0 })
+        };
+        let counts =
+            room::with_source(source, || [longest.affordable(8), longest.affordable_items(8)]);
+        assert_eq!(counts, [1, 8]);
+
+        longest.begin_snapshot();
+        assert_eq!(longest.name_bytes(), 1 << 40);
+        longest.complete_snapshot();
+        assert_eq!(longest.bytes(), 0);
     }
 }

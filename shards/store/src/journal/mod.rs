@@ -43,7 +43,7 @@ pub(crate) use chunk::{Progress, encode_change, encode_chunk, encode_string_chun
 pub use fragments::Fragments;
 pub use load::{LoadError, Loader};
 pub(crate) use long_string::LongString;
-pub use longest_element::{LONGEST_ELEMENT, LongestElement};
+pub use longest_element::{LONGEST_ELEMENT, LongestElement, NAME_COPIES};
 pub use merger::{FragmentBuffer, FragmentPlace, Merger};
 pub use part::{Part, put_message, put_string, take_message, take_string};
 pub(crate) use part::{PartLog, string_bytes};

@@ -27,6 +27,8 @@ use crate::store::{
 const PIECE_BYTES: usize = 1 << 20;
 /// Size up to which a record of a hash takes further changes of its kind.
 const JOINED_BYTES: usize = 16 << 10;
+/// Length of a key's name from which the changes of any collection share records.
+const LONG_NAME_BYTES: usize = 128;
 
 /// The kind of an incremental change to a collection in a journal record. Each variant describes
 /// how the record's payload items are encoded.
@@ -206,10 +208,13 @@ impl PartLog<'_> {
     }
 
     /// The fields of one command share a record, since a replay repacks a small hash for each record.
+    /// So do the changes of a key with a long name, which each record repeats.
     fn may_join(&self, last: LastRecord, part: Part) -> bool {
-        matches!(part, Part::FieldsSet | Part::FieldsRemoved | Part::FieldsExpire)
-            && part == last.part
-            && self.out.len() - last.start < JOINED_BYTES
+        let record_bytes = self.out.len() - last.start;
+        let is_of_hash = matches!(part, Part::FieldsSet | Part::FieldsRemoved | Part::FieldsExpire);
+        let is_mostly_name = self.key.len() >= LONG_NAME_BYTES && record_bytes < 2 * self.key.len();
+
+        part == last.part && (is_of_hash && record_bytes < JOINED_BYTES || is_mostly_name)
     }
 }
 
@@ -226,7 +231,7 @@ pub(super) fn encode_whole(
         pace::item();
         pace::keep_room(out);
 
-        if out.len() - start >= PIECE_BYTES {
+        if out.len() - start >= PIECE_BYTES.max(2 * key.len()) {
             finish(out, start);
             start = begin(out, part, db, slot, key);
         }

@@ -23,6 +23,10 @@ use crate::journal::{
 };
 use crate::store::{Kind, LongStrings, ScanCursor, Store, StoredEntry};
 
+/// The copies of a key's name that the writer and the recorder hold until the key is written.
+const HELD_NAME_COPIES: usize = 3;
+/// The size of a step, in copies of a long name: its record has as many bytes of items.
+const STEP_NAME_COPIES: usize = 2;
 /// Number of a large collection's items that a snapshot writes in its first step, before their
 /// average size is known.
 const FIRST_ITEMS: usize = 16;
@@ -84,7 +88,13 @@ impl LargeCollectionWriter {
             return true;
         }
 
-        let bytes = longest.min(self.value_bytes(store, LongStrings::Lent));
+        let mut bytes = longest.min(self.value_bytes(store, LongStrings::Lent));
+        let name_copies =
+            STEP_NAME_COPIES + if self.keys.is_empty() { HELD_NAME_COPIES } else { 0 };
+        store.large_values(self.at, self.next(), self.strings, &mut |entry| {
+            bytes += name_copies * entry.key.bytes().len();
+        });
+
         bytes <= SHORT_ELEMENT_BYTES || room::with_reserve(|| room::claim(Need::Work, bytes))
     }
 
@@ -196,23 +206,27 @@ impl LargeCollectionWriter {
             self.written.push((key.db, key.name.clone()));
         }
 
+        // Each step repeats the name, so a long one makes the steps longer.
+        let step_bytes = STEP_BYTES.max(key.name.len());
+
         let Some(collection) = entry.collection else {
             let string = LongString { db: key.db, slot: self.slot, key: &key.name };
             let progress = take(&mut key.progress);
             key.progress =
-                encode_string_chunk(string, entry.value.bytes(), progress, STEP_BYTES, out);
+                encode_string_chunk(string, entry.value.bytes(), progress, step_bytes, out);
             return true;
         };
 
         // The next items may be much longer than the previous ones.
-        let items = LONGEST_ELEMENT.affordable(self.items);
+        let items = LONGEST_ELEMENT.affordable_items(self.items);
 
         let place = (key.db, self.slot, &*key.name);
         let before = out.len();
         key.progress = encode_chunk(place, &collection, take(&mut key.progress), items, out);
 
-        let average = (out.len() - before) / items;
-        self.items = (STEP_BYTES / average.max(1)).clamp(1, MAX_ITEMS);
+        let average = (out.len() - before).saturating_sub(key.name.len()) / items;
+        let max_items = MAX_ITEMS * step_bytes.div_ceil(STEP_BYTES);
+        self.items = (step_bytes / average.max(1)).clamp(1, max_items);
         true
     }
 

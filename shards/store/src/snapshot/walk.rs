@@ -9,6 +9,7 @@
 use std::ops::RangeInclusive;
 
 use base::ids::SlotId;
+use base::room::{self, Need};
 
 use super::large::LargeCollectionWriter;
 use super::{Chunk, ChunkKind};
@@ -19,6 +20,8 @@ use crate::store::{LongStrings, ScanCursor, Store};
 pub(super) const STEP_BYTES: usize = 64 << 10;
 /// Maximum bytes copied per snapshot step, unless a single entry is larger: about 50 us.
 const MAX_STEP_BYTES: usize = 128 << 10;
+/// A longer step, which a key with a long name causes, asks for room.
+const MAX_UNASKED_BYTES: usize = 1 << 20;
 /// Maximum entries per snapshot step: about 30 us, or twice that with the largest inline values.
 const STEP_ENTRIES: usize = 256;
 /// Maximum slots examined per snapshot step.
@@ -145,6 +148,13 @@ impl Walk {
         if self.large.is_some() {
             return self.step_large(store, recorder, now_at, chunk);
         }
+
+        self.lacks_room = self.asks_for_room && !self.claim_step(to);
+        if self.lacks_room {
+            chunk.continues = true;
+            return Ok(());
+        }
+
         let lender = recorder.lender();
         let mut entries = 0;
         store.export(from, to, &mut |entry| {
@@ -160,6 +170,14 @@ impl Walk {
         chunk.head = super::ChunkHead { len, position, from, to, entries: entries as u32, kind };
         chunk.continues = false;
         Ok(())
+    }
+
+    /// Claims the room for a copy of the weighed entries before `to`.
+    fn claim_step(&self, to: ScanCursor) -> bool {
+        let entries = self.weights.iter().filter(|(at, ..)| *at < to);
+        let bytes = entries.map(|(_, bytes, _)| bytes).sum();
+
+        bytes <= MAX_UNASKED_BYTES || room::with_reserve(|| room::claim(Need::Work, bytes))
     }
 
     /// Shortens the scan cursor range `from..to` to fit one snapshot step's byte budget, and

@@ -15,6 +15,7 @@ mod index;
 mod item;
 mod key;
 mod key_changes;
+mod long_names;
 pub(crate) mod memory;
 mod partial_write;
 mod persist;

@@ -767,7 +767,8 @@ impl<D: Driver> RequestContext<'_, D> {
     fn admit_command(&mut self, spec: &'static CommandSpec, args: &Args<'_>, silent: bool) -> bool {
         let (mark, called) = (self.conn.reply.mark(), command::resolve(spec, args));
         let (session, reply) = (&mut self.conn.session, &mut self.conn.reply);
-        let is_admitted = command::admit(self.shard, session, (called, args), self.now, reply);
+        let is_admitted =
+            command::admit(self.shard, session, &self.node, (called, args), self.now, reply);
         if !is_admitted && silent {
             self.conn.reply.rewind(mark);
         }

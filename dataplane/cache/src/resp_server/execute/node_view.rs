@@ -177,6 +177,10 @@ impl<D: Driver> NodeApi for NodeView<'_, D> {
         }
     }
 
+    fn file_bytes(&self, path: &Path) -> Option<u64> {
+        path.metadata().ok().map(|file| file.len())
+    }
+
     fn read_file(&self, path: &Path) -> std::io::Result<Vec<u8>> {
         storage::text_file::read(path)
     }

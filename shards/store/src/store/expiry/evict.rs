@@ -323,9 +323,14 @@ impl Store {
         }
     }
 
-    /// Evicts the key that [`Store::find_candidate`] has just found; `false` if it found none.
+    /// Evicts the key that [`Store::find_candidate`] has just found; `false` if it found none, or
+    /// if the copies of the key's name do not fit.
     pub fn evict_candidate(&mut self) -> bool {
         let Some(best) = self.eviction_pool.kept.pop() else { return false };
+        if !self.has_room_to_remove(best.db, best.at, best.ptr) {
+            return false;
+        }
+
         if std::mem::take(&mut self.eviction_pool.is_sampled) {
             let frequency = UseState::of_counter(best.uses).frequency();
             let noise = self.random() as usize;

@@ -106,7 +106,7 @@ impl Store {
         }
         let now = self.clock_of(key.slot).min(pace.now);
         // Removing a part of an unfinished value would make a dump copy its remainder in one step.
-        if deadline > now || self.is_being_dumped(key) {
+        if deadline > now || self.is_being_dumped(key) || !self.has_room_to_remove(db, key, ptr) {
             return Some(UnixMs(pace.now.0 + pace.pause_ms.min(MAX_PINNED_DELAY_MS)));
         }
         let (due, next) = self.expire_at(db, key, ptr, now);

@@ -150,7 +150,12 @@ impl Store {
             walk_between(db, from, to, &mut |db, seen| {
                 let elsewhere = seen.entry.value().err().map(|number| db.large_values.get(number));
                 let (bytes, is_large) = strings.weigh(elsewhere);
-                visit(ScanCursor(seen.at.short()), seen.entry.size() + bytes, is_large);
+
+                let name_bytes = db.long_name_bytes(seen.entry);
+                crate::journal::LONGEST_ELEMENT.note_name(name_bytes);
+
+                let total = seen.entry.size() + name_bytes + bytes;
+                visit(ScanCursor(seen.at.short()), total, is_large);
             });
         }
     }

@@ -111,7 +111,7 @@ impl Store {
         at: KeyHash,
         ptr: SlabPtr,
     ) -> Option<Box<[u8]>> {
-        if self.recorder.is_none() && self.changes.is_none() && self.dumps.is_empty() {
+        if !self.copies_removed_names() {
             return None;
         }
         let (content, mut name) = (self.db(db, at.slot), None);

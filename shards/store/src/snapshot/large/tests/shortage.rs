@@ -3,6 +3,7 @@
 use base::room::{self, Room};
 
 use super::*;
+use crate::journal::Records;
 use crate::snapshot::write_pause::STEP_TIMEOUT;
 use crate::snapshot::{expire_write_pause, pauses_writes, take_abandoned_pause};
 
@@ -86,6 +87,67 @@ fn a_long_element_is_not_copied_until_there_is_room() {
 
     // Other tests of this process complete snapshots, which resets its longest element.
     let mut shard = (0..10_000).find_map(|_| attempt()).expect("the walk waits before it copies");
+
+    shard.finish_snapshot();
+    assert!(shard.restart(1) == content(&shard.store));
+}
+
+#[test]
+fn long_names_are_copied_one_in_each_step_and_only_with_room() {
+    const NAME_BYTES: usize = 1_100_000;
+
+    let mut shard = Shard::new();
+    shard.walk = shard.walk.clone().asking_for_room();
+    for letter in *b"abc" {
+        let name = [&b"{slot}"[..], &vec![letter; NAME_BYTES]].concat();
+        let key = shard.store.hasher().key(&name);
+        let value = crate::store::NewValue::Bytes(b"v");
+        shard.store.set(DbId(0), key, value, crate::store::Expiry::Never, NOW).unwrap();
+    }
+    shard.end_turn();
+
+    room::with_source(full, || {
+        while !shard.walk.lacks_room() && !shard.walk.is_done() {
+            shard.snapshot_step();
+        }
+    });
+    assert!(shard.walk.lacks_room() && shard.longest == 0);
+
+    shard.finish_snapshot();
+    assert!((NAME_BYTES..2 * NAME_BYTES).contains(&shard.longest), "{}", shard.longest);
+    assert!(shard.restart(1) == content(&shard.store));
+}
+
+#[test]
+fn a_long_name_is_not_repeated_for_each_element() {
+    const NAME_BYTES: usize = 1_100_000;
+
+    let mut shard = Shard::new();
+    let name = vec![b'n'; NAME_BYTES];
+    let key = shard.store.hasher().key(&name);
+    let packing = shard.store.replay_packing;
+
+    let fill = |list: &mut Change<'_, List>| (0..500).for_each(|_| list.push(End::Left, &[1; 500]));
+    shard.store.change(DbId(0), key, &packing, NOW, fill).unwrap();
+
+    let mut whole = Records::default();
+    let entry = shard.store.stored_entry(DbId(0), key).unwrap();
+    whole.push_entry(&entry, Recorder::new(ShardId(0)).lender());
+    assert!(whole.len() < 2 * NAME_BYTES, "{} bytes for the whole key", whole.len());
+
+    shard.end_turn();
+    let journaled = shard.journal[0].1.len();
+    assert!((NAME_BYTES..3 * NAME_BYTES).contains(&journaled), "{journaled} bytes in the journal");
+
+    while !shard.store.recorder.as_ref().unwrap().is_following() {
+        shard.snapshot_step();
+    }
+    let mut steps = 0;
+    while shard.store.recorder.as_ref().unwrap().is_following() {
+        shard.snapshot_step();
+        steps += 1;
+    }
+    assert!(steps <= 3, "{steps} steps");
 
     shard.finish_snapshot();
     assert!(shard.restart(1) == content(&shard.store));
