@@ -56,19 +56,19 @@ struct FreeLists {
     granted: usize,
     /// The part of `granted` from before the script's first write.
     granted_before_write: usize,
-    reclaims: Reclaims,
+    trim_throttle: TrimThrottle,
 }
 
 /// Limits the heap trims of one script, since each stalls the shard and other threads' allocations.
 #[derive(Default)]
-struct Reclaims {
+struct TrimThrottle {
     /// The sum of the script's credits from which the heap may be trimmed again.
     next_at: usize,
     /// Whether the last trim has made room.
     has_helped: bool,
 }
 
-impl Reclaims {
+impl TrimThrottle {
     /// Finds room for `wanted` bytes of a script that has got `granted`, in the memory of the elements
     /// that it has removed. `ask` tells whether there is room.
     fn make_room(&mut self, granted: usize, wanted: usize, ask: impl Fn(Need) -> bool) -> bool {
@@ -105,7 +105,7 @@ impl BlockCache {
             credit: UNLIMITED,
             granted: 0,
             granted_before_write: 0,
-            reclaims: Reclaims::default(),
+            trim_throttle: TrimThrottle::default(),
         };
         let lists = Box::into_raw(Box::new(lists));
         // SAFETY: the lists outlive their use, and either allocator can free the other's blocks.
@@ -121,7 +121,7 @@ impl BlockCache {
                 (*self.lists).credit = credit;
                 (*self.lists).granted = 0;
                 (*self.lists).granted_before_write = 0;
-                (*self.lists).reclaims = Reclaims::default();
+                (*self.lists).trim_throttle = TrimThrottle::default();
             }
         };
 
@@ -160,7 +160,7 @@ impl FreeLists {
 
         // The elements that the script has removed may still occupy the heap.
         if !has_room && recipient == Recipient::WritingScript {
-            has_room = self.reclaims.make_room(self.granted, wanted, |mark| {
+            has_room = self.trim_throttle.make_room(self.granted, wanted, |mark| {
                 ask(if need == Need::Completion { need } else { mark }, wanted)
             });
         }
@@ -278,11 +278,11 @@ mod tests {
 
     #[test]
     fn a_trim_that_has_not_helped_is_not_repeated() {
-        let mut reclaims = Reclaims::default();
-        assert!(!reclaims.make_room(0, STEP_BYTES, |_| false));
+        let mut trim_throttle = TrimThrottle::default();
+        assert!(!trim_throttle.make_room(0, STEP_BYTES, |_| false));
 
-        assert!(!reclaims.make_room(STEP_BYTES, STEP_BYTES, |_| true));
-        assert!(reclaims.make_room(room::unit() / 2, STEP_BYTES, |_| true));
+        assert!(!trim_throttle.make_room(STEP_BYTES, STEP_BYTES, |_| true));
+        assert!(trim_throttle.make_room(room::unit() / 2, STEP_BYTES, |_| true));
     }
 
     #[test]

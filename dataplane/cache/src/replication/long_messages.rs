@@ -8,7 +8,7 @@ use shards::room;
 use shards::time::Nanos;
 
 use super::links::Links;
-use super::memory_guard::Obstacle;
+use super::memory_guard::BlockReason;
 
 /// Size up to which the node's reserve has room for a message and its copy.
 const SHORT_BYTES: usize = 512 << 10;
@@ -34,7 +34,7 @@ impl LongMessages {
         links: &mut Links,
         foreign_bytes: u64,
         now: Nanos,
-    ) -> Option<Obstacle> {
+    ) -> Option<BlockReason> {
         let (bytes, sender) = links.longest_incoming()?;
         if bytes <= SHORT_BYTES || fits(bytes) {
             return None;
@@ -52,15 +52,15 @@ impl LongMessages {
 
         let Some(offset) = progress.offset else {
             // A resync has no copy to lose, and must not start again at once.
-            return progress.resync_percent.map(|_| Obstacle::OwnMemory);
+            return progress.resync_percent.map(|_| BlockReason::OwnMemory);
         };
 
         // The message may be a PUBLISH, which is not sent again.
         let is_blocked = progress.lag > 0 && self.note_rejection(offset, now) >= REJECTION_TIMEOUT;
         is_blocked.then_some(if is_foreign {
-            Obstacle::OtherProcesses
+            BlockReason::OtherProcesses
         } else {
-            Obstacle::OwnMemory
+            BlockReason::OwnMemory
         })
     }
 

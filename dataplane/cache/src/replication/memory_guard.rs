@@ -78,14 +78,14 @@ impl DroppedCopy {
 
 /// What keeps a replica from applying the primary's writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Obstacle {
+pub(super) enum BlockReason {
     OwnMemory,
     OtherProcesses,
 }
 
 /// What a replica that cannot go on does with its copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Remedy {
+enum RecoveryAction {
     /// Keep it until memory returns.
     Wait,
     /// Replace it by a full resync. That is the only way for deletions to pass the write that is stuck.
@@ -97,7 +97,7 @@ enum Remedy {
 /// The copy of a replica that cannot go on.
 #[derive(Clone, Copy, Debug)]
 struct BlockedCopy {
-    obstacle: Obstacle,
+    reason: BlockReason,
     /// Whether it is complete, and the set still counts on it.
     is_listed: bool,
     /// The memory of keys that the replica could hold.
@@ -108,18 +108,18 @@ struct BlockedCopy {
 }
 
 impl BlockedCopy {
-    fn remedy(self) -> Remedy {
+    fn action(self) -> RecoveryAction {
         let has_lost_most_keys = self.primary_bytes <= self.peak_bytes / 2;
         // The set cannot even delete keys until the resync ends, so that must succeed. It holds a
         // long value twice.
         let fits = self.primary_bytes <= self.capacity / 2;
 
-        if !self.is_listed && self.obstacle == Obstacle::OwnMemory {
-            Remedy::Drop
+        if !self.is_listed && self.reason == BlockReason::OwnMemory {
+            RecoveryAction::Drop
         } else if has_lost_most_keys && fits {
-            Remedy::Replace
+            RecoveryAction::Replace
         } else {
-            Remedy::Wait
+            RecoveryAction::Wait
         }
     }
 }
@@ -226,13 +226,13 @@ impl MemoryGuard {
             let is_full = has_left
                 || self.is_overrun
                 || self.exhausted_since.is_some_and(|since| now.since(since) >= DRAIN_TIMEOUT);
-            if let Some(obstacle) = is_full.then_some(Obstacle::OwnMemory).or(blocked_by) {
+            if let Some(reason) = is_full.then_some(BlockReason::OwnMemory).or(blocked_by) {
                 let offset = session.replicator.progress().offset;
                 let blockage = Blockage::observe(self.blockage, offset, primary_bytes);
                 self.blockage = Some(blockage);
 
                 let copy = BlockedCopy {
-                    obstacle,
+                    reason,
                     is_listed: session.replicator.has_listed_copy(),
                     capacity,
                     primary_bytes,
@@ -248,10 +248,10 @@ impl MemoryGuard {
     }
 
     fn resolve(&mut self, session: &mut Session, copy: BlockedCopy, now: Nanos) {
-        match copy.remedy() {
+        match copy.action() {
             // The fault makes the primary remove this replica, if the set can spare it.
-            Remedy::Wait => session.report_fault(AWAITS_MEMORY.into(), now),
-            Remedy::Replace => {
+            RecoveryAction::Wait => session.report_fault(AWAITS_MEMORY.into(), now),
+            RecoveryAction::Replace => {
                 if session.replicator.drop_copy() {
                     tracing::warn!(
                         "most keys were deleted while this replica lacked memory; it resyncs"
@@ -260,7 +260,7 @@ impl MemoryGuard {
                     self.is_overrun = false;
                 }
             }
-            Remedy::Drop => {
+            RecoveryAction::Drop => {
                 if session.replicator.drop_copy() {
                     tracing::warn!(
                         "this replica's memory is used up; it drops its copy of the keys"
@@ -321,31 +321,35 @@ mod tests {
         assert!(stopped.is_overrun(true) && !stopped.is_overrun(false));
     }
 
-    /// The remedy of a needed copy, once the primary has reported `sizes` during one blockage.
-    fn remedy_after(sizes: &[u64]) -> Remedy {
+    /// The action of a needed copy, once the primary has reported `sizes` during one blockage.
+    fn action_after(sizes: &[u64]) -> RecoveryAction {
         let observe = |previous, bytes: &u64| Some(Blockage::observe(previous, Some(7), *bytes));
         let blockage = sizes.iter().fold(None, observe).unwrap();
 
         let copy = BlockedCopy {
-            obstacle: Obstacle::OwnMemory,
+            reason: BlockReason::OwnMemory,
             is_listed: true,
             capacity: 100_000,
             primary_bytes: *sizes.last().unwrap(),
             peak_bytes: blockage.peak_bytes,
         };
-        copy.remedy()
+        copy.action()
     }
 
     #[test]
     fn a_needed_copy_is_replaced_only_after_most_keys_are_deleted_and_the_rest_fits() {
-        assert_eq!(remedy_after(&[1]), Remedy::Wait);
-        assert_eq!(remedy_after(&[900, 900]), Remedy::Wait);
-        assert_eq!(remedy_after(&[900, 451]), Remedy::Wait);
-        assert_eq!(remedy_after(&[140_000, 60_000]), Remedy::Wait);
+        assert_eq!(action_after(&[1]), RecoveryAction::Wait);
+        assert_eq!(action_after(&[900, 900]), RecoveryAction::Wait);
+        assert_eq!(action_after(&[900, 451]), RecoveryAction::Wait);
+        assert_eq!(action_after(&[140_000, 60_000]), RecoveryAction::Wait);
 
-        assert_eq!(remedy_after(&[900, 700, 450]), Remedy::Replace);
-        assert_eq!(remedy_after(&[140_000, 50_000]), Remedy::Replace);
-        assert_eq!(remedy_after(&[0]), Remedy::Replace, "emptied before the blockage was noticed");
+        assert_eq!(action_after(&[900, 700, 450]), RecoveryAction::Replace);
+        assert_eq!(action_after(&[140_000, 50_000]), RecoveryAction::Replace);
+        assert_eq!(
+            action_after(&[0]),
+            RecoveryAction::Replace,
+            "emptied before the blockage was noticed"
+        );
     }
 
     #[test]
@@ -357,19 +361,19 @@ mod tests {
 
     #[test]
     fn a_spare_or_partial_copy_is_dropped_unless_other_processes_hold_the_memory() {
-        let remedy = |obstacle| {
+        let action = |reason| {
             let copy = BlockedCopy {
-                obstacle,
+                reason,
                 is_listed: false,
                 capacity: 100,
                 primary_bytes: 40,
                 peak_bytes: 40,
             };
-            copy.remedy()
+            copy.action()
         };
 
-        assert_eq!(remedy(Obstacle::OwnMemory), Remedy::Drop);
-        assert_eq!(remedy(Obstacle::OtherProcesses), Remedy::Wait);
+        assert_eq!(action(BlockReason::OwnMemory), RecoveryAction::Drop);
+        assert_eq!(action(BlockReason::OtherProcesses), RecoveryAction::Wait);
     }
 
     #[test]
