@@ -407,8 +407,11 @@ fn change_key(
     match record {
         Record::Collection { kind, items, expires, .. } => {
             store.remove(db, key, now);
-            if let Some(part) = Part::of_whole(*kind) {
-                change_part(store, (db, key), part, items, fit, now)?;
+            match Part::of_whole(*kind) {
+                Some(part @ Part::FieldsSet) => part::create_hash(store, db, key, items, now)
+                    .map_err(|error| load_error(error, part))?,
+                Some(part) => change_part(store, (db, key), part, items, fit, now)?,
+                None => {}
             }
             store.set_expiry(db, key, *expires, now)?;
         }
@@ -463,8 +466,12 @@ fn change_part(
     fit: Fit,
     now: Now,
 ) -> Result<(), LoadError> {
-    part::apply(store, key, part, items, fit, now).map_err(|unfit| match unfit {
+    part::apply(store, key, part, items, fit, now).map_err(|error| load_error(error, part))
+}
+
+fn load_error(error: ApplyError, part: Part) -> LoadError {
+    match error {
         ApplyError::Malformed => RecordError::Malformed { kind: part as u8 }.into(),
         ApplyError::Memory => OutOfMemory.into(),
-    })
+    }
 }

@@ -338,6 +338,23 @@ pub(super) fn apply(
     fits.ok_or(ApplyError::Malformed)
 }
 
+/// Creates a hash from the first record of its whole value, whose fields are distinct.
+pub(super) fn create_hash(
+    store: &mut Store,
+    db: DbId,
+    key: Key<'_>,
+    items: &[u8],
+    now: Now,
+) -> Result<(), ApplyError> {
+    let packing = store.replay_packing;
+    let fill = |hash: &mut Change<'_, Hash>| {
+        hash.expect_bytes(items.len());
+        change_hash(hash, Part::FieldsSet, Bytes(items))
+    };
+
+    store.change(db, key, &packing, now, fill)?.ok_or(ApplyError::Malformed)
+}
+
 fn change_hash(hash: &mut Change<'_, Hash>, part: Part, mut items: Bytes<'_>) -> Option<()> {
     while !items.0.is_empty() {
         match part {

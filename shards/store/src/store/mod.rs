@@ -45,6 +45,7 @@ pub use key::{EntryHint, Hasher, Key, KeyHash};
 pub use key_changes::{ChangeKind, KeyChange};
 pub use memory::blob::{Blob, BlobBuilder, SendBlob};
 pub use memory::remote_blob::{BlobExports, ExportId, ExportedBlob, ReleaseQueue};
+pub use memory::repacking::{Repacking, ReplicaRepacking};
 pub use memory::slab::{prefetch, prefetch_range};
 pub use persist::catalog::{
     Catalog, STANDBY_CURSOR, STORED_SCRIPT_PREFIX, Section, VERIFY_MARKER_PREFIX,

@@ -96,7 +96,7 @@ impl Db {
     }
 
     /// The index of a key's value in the table of large values, if it is stored there.
-    fn number_of(&self, key: Key<'_>) -> Option<u32> {
+    pub(super) fn number_of(&self, key: Key<'_>) -> Option<u32> {
         Entry::read(&self.slab, self.find(key)?.ptr).value().err()
     }
 

@@ -316,8 +316,10 @@ impl Store {
     ) -> Result<bool, OutOfMemory> {
         let Some(mut lifted) = self.lift_here(db, from, lift, now)? else { return Ok(false) };
 
-        // Keys that shared their bytes would need more memory after a restart or a resync.
+        // Keys that shared their bytes would need more memory after a restart or a resync. A replay
+        // cannot be refused, so it leaves that to `separate_shared_strings`.
         if lift == TransferMode::Copy
+            && !self.memory.is_filling()
             && let MovedValue::Blob(blob) = &mut lifted.value
         {
             *blob = self.blobs().copy(blob)?;

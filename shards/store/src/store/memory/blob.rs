@@ -313,6 +313,11 @@ impl Blob {
         }
     }
 
+    /// The number of keys that hold this value.
+    pub(super) fn keys(&self) -> usize {
+        self.body.own().entry_refs.load(Ordering::Acquire) as usize
+    }
+
     /// The memory that a key with this value is charged, including spare capacity on the heap.
     pub(in crate::store) fn footprint(&self) -> usize {
         self.body.own().storage.footprint()

@@ -133,6 +133,11 @@ impl LargeValues {
         if let HeldValue::Blob(blob) = self.get(number) { Some(blob) } else { None }
     }
 
+    /// Like [`Self::blob`], for an index that may be vacant.
+    pub(super) fn blob_if_any(&self, number: u32) -> Option<&Blob> {
+        self.values[number as usize].as_ref().and_then(|_| self.blob(number))
+    }
+
     /// Returns the large collection at an index, or `None` if the value is a string.
     pub(in crate::store) fn object(&self, number: u32) -> Option<&Object> {
         if let HeldValue::Object(object) = self.get(number) { Some(object) } else { None }

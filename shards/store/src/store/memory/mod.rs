@@ -16,6 +16,8 @@ pub(super) mod large_values;
 pub(super) mod lazy_free;
 pub(super) mod mmap;
 pub(super) mod remote_blob;
+pub(super) mod repacking;
+mod shared_strings;
 pub(super) mod size_classes;
 pub(crate) mod slab;
 mod spare_mappings;

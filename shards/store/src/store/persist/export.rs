@@ -245,7 +245,7 @@ fn is_modified(entry: Entry<'_>) -> bool {
     entry.header.kind() == Kind::String && entry.header.modified()
 }
 
-fn is_large(object: &Object) -> bool {
+pub(in crate::store) fn is_large(object: &Object) -> bool {
     object.bytes() >= LARGE_BYTES
 }
 

@@ -12,8 +12,8 @@ use base::time::UnixMs;
 use super::extended_hash::{self, ExtendedHash};
 use super::field_names::{FieldNames, NamedValues};
 use super::fields::Fields;
-use super::object::{Collection, Kind, PACKED_BYTES, in_object};
-use super::packed::{Length, string, string_end};
+use super::object::{Collection, Kind, PACKED_BYTES, PackedValue, in_object};
+use super::packed::{Length, push_within, string, string_end};
 use super::sequence::{Items, Place, Sequence, SequenceRef, pace_leaf};
 use super::sorted_set::{Edge, SortedSet};
 use crate::journal::{Part, put_string};
@@ -166,6 +166,19 @@ impl Collection for Hash {
 }
 
 impl Hash {
+    /// The packed form of a large hash, if no field expires and it fits into an entry.
+    pub(super) fn repacked(&self) -> Option<PackedValue> {
+        let Form::Large(Large { fields, expiring: None, .. }) = &self.0 else { return None };
+
+        let mut bytes = Vec::new();
+        let mut fits = true;
+        fields.walk(|field, value| {
+            fits = [field, value].iter().all(|it| push_within(&mut bytes, it, PACKED_BYTES));
+            fits
+        });
+        fits.then_some(PackedValue { kind: Kind::Hash, bytes, marked: false })
+    }
+
     /// Removes a bounded number of expired fields, appends their names to `names`, and returns the
     /// count.
     pub(in crate::store) fn expire(
@@ -401,6 +414,14 @@ impl Change<'_, Hash> {
             Expiry::At(at) => self.set_expiry(field, Some(at)),
         }
         is_new
+    }
+
+    /// Prepares a new hash for distinct fields and values of `bytes` in all. If they exceed an entry,
+    /// that saves searching the packed form for each of them.
+    pub(crate) fn expect_bytes(&mut self, bytes: usize) {
+        if bytes > PACKED_BYTES {
+            self.enlarge(false);
+        }
     }
 
     fn note_expiry(&mut self, field: &[u8], at: Option<UnixMs>) {

@@ -138,7 +138,25 @@ macro_rules! each {
     };
 }
 
+/// A collection in the form that its key's entry holds.
+pub(in crate::store) struct PackedValue {
+    pub(in crate::store) kind: Kind,
+    pub(in crate::store) bytes: Vec<u8>,
+    /// The encoding flag of the entry's header.
+    pub(in crate::store) marked: bool,
+}
+
 impl Object {
+    /// The packed form of a set, hash or sorted set, if that fits into an entry.
+    pub(in crate::store) fn repacked(&self, hasher: &Hasher) -> Option<PackedValue> {
+        match self {
+            Self::Set(set) => set.repacked(),
+            Self::Hash(hash) => hash.repacked(),
+            Self::SortedSet(set) => set.repacked(hasher),
+            _ => None,
+        }
+    }
+
     /// Memory used, in bytes.
     pub fn bytes(&self) -> usize {
         each!(self, it => it.bytes()) + OBJECT_COST

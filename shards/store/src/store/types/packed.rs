@@ -92,6 +92,17 @@ impl Length {
     }
 }
 
+/// Appends a length-prefixed string, unless `bytes` would then exceed `max_len`.
+pub(in crate::store) fn push_within(bytes: &mut Vec<u8>, string: &[u8], max_len: usize) -> bool {
+    let fits = bytes.len() + prefix(string.len()) + string.len() <= max_len;
+
+    if fits {
+        bytes.extend_from_slice(Length::before(string.len()).bytes());
+        bytes.extend_from_slice(string);
+    }
+    fits
+}
+
 /// Rounds the buffer size `len` up to one of a few capacities, so that the allocator can reuse
 /// freed buffers. The result leaves room for the allocator's 8-byte header.
 pub(in crate::store) fn room(len: usize) -> usize {

@@ -90,6 +90,16 @@ pub(in crate::store) fn insert(order: &mut Sequence<Small>, score: f64, name: &[
     order.insert(place, &[before.bytes(), code.bytes(), name, behind.bytes()]);
 }
 
+/// Appends a member to the bytes of a small sorted set. It must be the last in order.
+pub(in crate::store) fn append(bytes: &mut Vec<u8>, score: f64, name: &[u8]) {
+    let code = Code::of(score);
+    let len = code.bytes().len() + name.len();
+
+    for part in [Length::before(len).bytes(), code.bytes(), name, Length::behind(len).bytes()] {
+        bytes.extend_from_slice(part);
+    }
+}
+
 fn by_number(a: f64, b: f64) -> Ordering {
     a.partial_cmp(&b).unwrap_or(Ordering::Equal) // there is no NaN among scores
 }

@@ -14,8 +14,8 @@ use super::element::Element;
 use super::field_names::FieldNames;
 use super::fields::Fields;
 use super::integer_set::{self, IntegerSet};
-use super::object::{Collection, Kind, PACKED_BYTES, in_object};
-use super::packed::{Length, MARKER, splice, string, string_end};
+use super::object::{Collection, Kind, PACKED_BYTES, PackedValue, in_object};
+use super::packed::{Length, MARKER, push_within, splice, string, string_end};
 use super::sequence::{Items, Place, Sequence, SequenceRef, pace_leaf};
 use crate::store::{Change, Packing, View};
 
@@ -180,6 +180,41 @@ impl Collection for Set {
     }
 
     in_object!(Set);
+}
+
+impl Set {
+    /// The packed form of a large set, if that fits into an entry.
+    pub(super) fn repacked(&self) -> Option<PackedValue> {
+        let Form::Large(members) = &self.form else { return None };
+        if let Some(bytes) = as_integers(members) {
+            return Some(PackedValue { kind: Kind::Set, bytes, marked: false });
+        }
+
+        let mut bytes = Vec::new();
+        let mut fits = true;
+        members.walk(|member, _| {
+            fits = push_within(&mut bytes, member, PACKED_BYTES);
+            fits
+        });
+
+        if self.packed == Packed::Beyond {
+            splice(&mut bytes, 0..0, &[&MARKER]);
+        }
+        fits.then_some(PackedValue { kind: Kind::Set, bytes, marked: true })
+    }
+}
+
+/// Converts a large set to an [`IntegerSet`], if it has only integers, and they fit into an entry.
+fn as_integers(members: &Fields<false>) -> Option<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let mut fits = true;
+
+    members.walk(|member, _| {
+        fits = number::integer(member).is_some_and(|it| integer_set::insert(&mut bytes, it))
+            && bytes.len() <= PACKED_BYTES;
+        fits
+    });
+    fits.then_some(bytes)
 }
 
 impl<'a> View<'a, Set> {

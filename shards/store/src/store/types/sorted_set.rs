@@ -16,7 +16,7 @@ use base::time::UnixMs;
 
 use super::field_names::FieldNames;
 use super::members::Members;
-use super::object::{Collection, Kind, PACKED_BYTES, in_object};
+use super::object::{Collection, Kind, PACKED_BYTES, PackedValue, in_object};
 use super::ranking::{self, Small, place_of, seek};
 use super::sequence::{Items, Place, Sequence, SequenceRef};
 use crate::journal::{Part, put_string};
@@ -206,6 +206,25 @@ impl Large {
             self.by_hash.remove(place);
             self.members.remove(number);
         }
+    }
+}
+
+impl SortedSet {
+    /// The packed form of a large sorted set, if that fits into an entry.
+    pub(super) fn repacked(&self, hasher: &Hasher) -> Option<PackedValue> {
+        let Form::Large(large) = &self.0 else { return None };
+        let view = self.view(hasher);
+
+        let mut bytes = Vec::new();
+        let mut fits = true;
+        view.walk(0..view.len(), false, |name, score| {
+            fits = name.len() <= PACKED_BYTES && {
+                ranking::append(&mut bytes, score, name);
+                bytes.len() <= PACKED_BYTES
+            };
+            fits
+        });
+        fits.then_some(PackedValue { kind: Kind::SortedSet, bytes, marked: large.beyond })
     }
 }
 
