@@ -30,7 +30,7 @@ use store::journal::{
     split_records,
 };
 use store::snapshot::{ChunkHead, Positions};
-use store::{ScanCursor, Store};
+use store::{Repacking, ScanCursor, Store};
 
 use super::port::Wake;
 pub use container::KeysExceedLimit;
@@ -53,6 +53,8 @@ const MIN_ROUND_BYTES: usize = 1 << 20;
 const TIGHT_ROUND_BYTES: usize = 32 << 10;
 /// The memory that the store may need for each byte of records.
 const MAX_EXPANSION: usize = 8;
+/// The copies of a record while it loads: in the file's buffer, in a ring, and in the store.
+const RECORD_COPIES: usize = 3;
 /// Size from which a record is loaded only if the container has room for it. The heap's free memory
 /// cannot take one of this size.
 const CHECKED_RECORD_BYTES: usize = driver::MMAP_THRESHOLD_BYTES;
@@ -79,6 +81,8 @@ enum LoadItem {
     StoreValue(TransferredValue, flume::Sender<()>),
     /// Asks the shard to respond once it has loaded the earlier items.
     Barrier(flume::Sender<()>),
+    /// Asks the shard to share equal strings and to repack collections, since the keys do not fit.
+    Shrink,
     /// All records have been sent.
     End,
 }
@@ -105,6 +109,8 @@ pub struct LoadPort {
     shared: Arc<Shared>,
     /// Whether the store must be compacted further before the next item.
     is_compacting: bool,
+    /// The pass of a [`LoadItem::Shrink`], which must end before the next item.
+    repacking: Option<Repacking>,
     /// This shard's part of [`Shared::key_bytes`].
     key_bytes: u64,
     done: bool,
@@ -137,6 +143,12 @@ impl LoadPort {
     pub fn step(&mut self, store: &mut Store, now: Now) -> Result<LoadStep, LoadError> {
         if self.done {
             return Ok(LoadStep::Done);
+        }
+        if let Some(repacking) = &mut self.repacking {
+            if !repacking.step(store, now) {
+                self.repacking = None;
+            }
+            return Ok(LoadStep::Loaded);
         }
         if self.is_compacting {
             self.is_compacting = store.compact_while_filling(now);
@@ -175,7 +187,13 @@ impl LoadPort {
                 let _ = response.send(()); // fails only if recovery has stopped
                 Ok(())
             }
+            LoadItem::Shrink => {
+                store.share_equal_strings();
+                self.repacking = Some(Repacking::new(driver::trim::trim_heap));
+                Ok(())
+            }
             LoadItem::End => {
+                store.separate_shared_strings();
                 self.done = true;
                 self.shared.done.fetch_add(1, Ordering::AcqRel);
                 store.set_filling(false);
@@ -232,6 +250,8 @@ pub struct LoadRouter<F = fn(ShardId)> {
     container: Container,
     /// The batches up to this one may be part of the snapshot, and then add nothing.
     snapshot_end: Position,
+    /// Whether the keys have had to be shrunk.
+    has_shrunk: bool,
 }
 
 /// The records that have been routed since the shards were last asked to confirm their progress.
@@ -261,6 +281,16 @@ fn only_removes(mut records: &[u8]) -> bool {
                 }
         )
     })
+}
+
+/// The total length of the long strings whose parts begin in `records`. Each is allocated at once.
+fn announced_bytes(mut records: &[u8]) -> usize {
+    let length = |record| match record {
+        Record::Written { offset, bytes: [], .. } => offset as usize,
+        _ => 0,
+    };
+
+    std::iter::from_fn(|| Record::next(&mut records).ok()?).map(length).sum()
 }
 
 /// Whether the first of `records` may need as much memory in the store as its own length.
@@ -314,6 +344,7 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
                     loader,
                     shared: shared.clone(),
                     is_compacting: false,
+                    repacking: None,
                     key_bytes: 0,
                     done: false,
                 };
@@ -332,6 +363,7 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
                 trimmer: None,
                 container: Container::default(),
                 snapshot_end: Position(0),
+                has_shrunk: false,
             },
             ports,
         )
@@ -374,6 +406,11 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
 
     /// Like [`Self::chunk`], for a piece of a long chunk. A long record is not copied.
     pub(super) fn chunk_piece(&mut self, head: &ChunkHead, piece: Vec<u8>) -> Result<(), Stopped> {
+        if let bytes @ 1.. = announced_bytes(&piece) {
+            self.drain()?;
+            self.shrink_for(bytes)?;
+        }
+
         let Some(home) = self.home_of_long_record(&piece) else { return self.chunk(head, &piece) };
 
         let bytes = piece.len();
@@ -411,6 +448,10 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
 
     /// Fails if the container is full, unless the `records` make room.
     fn admit(&mut self, records: &[u8]) -> Result<(), Stopped> {
+        if self.round.is_tight && records.len() > CHUNK_BYTES {
+            self.shrink_for(RECORD_COPIES * records.len().min(STEP_BYTES))?;
+        }
+
         if !self.round.is_full || only_removes(records) {
             return Ok(());
         }
@@ -422,9 +463,44 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
         Ok(())
     }
 
+    /// The shortage that `bytes` more would cause, even after the keys have been shrunk.
+    fn lasting_shortage(&mut self, bytes: usize) -> Result<Option<Shortage>, Stopped> {
+        if self.settled_shortage(bytes)?.is_none() {
+            return Ok(None);
+        }
+
+        self.shrink()?;
+        Ok(self.container.shortage(bytes))
+    }
+
+    /// Shrinks the keys unless `bytes` more fit beside a step. That is only an estimate, so a shortage
+    /// is no error yet.
+    fn shrink_for(&mut self, bytes: usize) -> Result<(), Stopped> {
+        if self.container.shortage(bytes + STEP_BYTES).is_none() {
+            return Ok(());
+        }
+
+        self.drain()?;
+        driver::trim::trim_heap();
+        self.container.shortage(bytes + STEP_BYTES).map_or(Ok(()), |_| self.shrink())
+    }
+
+    /// Gives the loaded keys their smallest form, which they may have had when they were stored.
+    fn shrink(&mut self) -> Result<(), Stopped> {
+        if !std::mem::replace(&mut self.has_shrunk, true) {
+            tracing::info!("memory is short; sharing equal strings and packing small collections");
+        }
+
+        self.flush()?;
+        self.each(|_| LoadItem::Shrink)?;
+        self.drain()?;
+        driver::trim::trim_heap();
+        Ok(())
+    }
+
     /// The shortage that `bytes` more would cause, even after the shards have caught up, the heap has
     /// been trimmed, and other processes have had time to end a peak.
-    fn lasting_shortage(&mut self, bytes: usize) -> Result<Option<Shortage>, Stopped> {
+    fn settled_shortage(&mut self, bytes: usize) -> Result<Option<Shortage>, Stopped> {
         if self.container.shortage(bytes).is_none() {
             return Ok(None);
         }
@@ -606,7 +682,12 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
 
     /// Flushes the buffered batches, and waits until all shards have finished loading.
     pub fn end(&mut self) -> Result<(), Stopped> {
-        self.flush()?;
+        self.drain()?;
+        // The keys that came last would otherwise leave the node without room for its work.
+        if self.has_shrunk || base::room::is_exhausted() {
+            self.shrink()?;
+        }
+
         self.each(|_| LoadItem::End)?;
         while self.shared.done.load(Ordering::Acquire) < self.partition.shards() {
             self.check()?;

@@ -14,9 +14,9 @@ use shards::ids::{ClientId, DbId, SlotId};
 use shards::room::{self, Need};
 use shards::stripes::StripeSet;
 use shards::time::{Nanos, Now};
-use store::Store;
 use store::journal::{BatchHead, Loader, Position, Recorder, SlotRange, WholeValues};
 use store::snapshot::{Chunk, Walk};
+use store::{ReplicaRepacking, Store};
 
 use super::rebalance::SharedRebalance;
 use super::slots::ShardSlots;
@@ -117,6 +117,7 @@ pub(super) struct ShardMember {
     pub(super) gated_reads: VecDeque<(ReadSet, HeldReply)>,
     pub(super) slots: ShardSlots,
     pub(super) verification: Verification,
+    repacking: ReplicaRepacking,
 }
 
 impl ShardMember {
@@ -142,6 +143,7 @@ impl ShardMember {
             gated_reads: VecDeque::new(),
             slots: ShardSlots::default(),
             verification: Verification::default(),
+            repacking: ReplicaRepacking::default(),
         }
     }
 
@@ -260,6 +262,7 @@ impl ShardMember {
             Some((recorder, mark)) => recorder.discard_open(mark),
             None => store.recorder = idle_recorder,
         }
+        self.repacking.check(store, now);
         self.applied = batches.last_position().or(self.applied);
         self.port.flags().applied_bytes.fetch_add(batches.bytes() as u64, Ordering::Relaxed);
         if let Err(error) = applied {

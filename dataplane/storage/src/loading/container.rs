@@ -1,6 +1,6 @@
 //! The memory at whose end the kernel kills the node.
 //!
-//! Loading does not ask `base::room`, since a node must start even if its keys exceed `--memory-limit`.
+//! `base::room` never stops the loading, since a node must start even if its keys exceed `--memory-limit`.
 
 use std::cell::OnceCell;
 use std::fmt;

@@ -32,9 +32,21 @@ fn remove(key: &[u8]) -> Vec<u8> {
 
 /// Returns the number of keys.
 fn load(container: Container, batches: &[Vec<u8>]) -> Result<usize, Stopped> {
+    load_observed(container, batches, |_| ()).map(|store| store.len(DbId(0)))
+}
+
+/// Calls `observe` after each step of the shard.
+fn load_observed(
+    container: Container,
+    batches: &[Vec<u8>],
+    observe: impl Fn(&Store),
+) -> Result<Store, Stopped> {
     let mut store = Store::new(StoreConfig { databases: 1, seed: 5, stats: Arc::default() });
     let port = std::cell::RefCell::new(None::<LoadPort>);
-    let step = |_| _ = port.borrow_mut().as_mut().unwrap().step(&mut store, NOW);
+    let step = |_| {
+        _ = port.borrow_mut().as_mut().unwrap().step(&mut store, NOW);
+        observe(&store);
+    };
 
     let partition = Partition::new(1).unwrap();
     let (mut router, mut ports) = LoadRouter::inline(partition, vec![Box::new(|| ())], step);
@@ -47,7 +59,75 @@ fn load(container: Container, batches: &[Vec<u8>]) -> Result<usize, Stopped> {
     router.end()?;
 
     drop(router);
-    Ok(store.len(DbId(0)))
+    Ok(store)
+}
+
+/// Loads into a container with `room` for the keys, whose memory `measure` returns.
+fn load_within(room: u64, batches: &[Vec<u8>], measure: fn(&Store) -> usize) -> Store {
+    let used = Arc::new(AtomicU64::new(0));
+    let gauge = used.clone();
+    let base = LIMIT - 2 * STEP_BYTES as u64 - room;
+    let container = Container::with_gauge(move || reading(base + gauge.load(Ordering::Relaxed), 0));
+
+    let observe = |store: &Store| used.store(measure(store) as u64, Ordering::Relaxed);
+    load_observed(container, batches, observe).unwrap()
+}
+
+/// The memory of the strings, in which a shared one counts once.
+fn string_bytes(store: &Store) -> usize {
+    let mut lengths = std::collections::BTreeMap::new();
+    for number in 0..20 {
+        let key = [number];
+        let entry = store.stored_entry(DbId(0), store.hasher().key(&key));
+        lengths.extend(entry.map(|it| (it.value.bytes().as_ptr(), it.value.bytes().len())));
+    }
+    lengths.values().sum()
+}
+
+#[test]
+fn equal_strings_are_shared_only_if_they_do_not_fit() {
+    let value = &[7; 100_000];
+    let set = |number| {
+        let key = &[number];
+        let slot = base::slot::slot_of(key);
+
+        let mut batch = Vec::new();
+        Record::Set { db: DbId(0), slot, key, value, expires: None, modified: false }
+            .encode(&mut batch);
+        batch
+    };
+    let batches: Vec<_> = (0..20).map(set).collect();
+
+    for (room, expected) in [(3_000_000, 2_000_000), (1_000_000, 100_000)] {
+        let store = load_within(room, &batches, string_bytes);
+        assert_eq!((store.len(DbId(0)), string_bytes(&store)), (20, expected));
+    }
+}
+
+#[test]
+fn collections_are_packed_beyond_the_limits_only_if_they_do_not_fit() {
+    let mut items = Vec::new();
+    (0..1_000).for_each(|it| store::journal::put_string(&mut items, it.to_string().as_bytes()));
+    let add = |number| {
+        let key = &[number];
+        let slot = base::slot::slot_of(key);
+
+        let mut batch = Vec::new();
+        Record::Part { db: DbId(0), slot, key, part: Part::MembersAdded, items: &items }
+            .encode(&mut batch);
+        batch
+    };
+    let batches: Vec<_> = (0..100).map(add).collect();
+
+    for (room, encoding) in [(8 << 20, "hashtable"), (600 << 10, "intset")] {
+        let store = load_within(room, &batches, Store::memory_used);
+
+        for number in 0..100 {
+            let set =
+                store.peek::<store::Set>(DbId(0), store.hasher().key(&[number]), NOW).unwrap();
+            assert_eq!((set.len(), set.encoding()), (1_000, encoding));
+        }
+    }
 }
 
 #[test]
