@@ -24,6 +24,18 @@ pub(super) struct Unit {
     /// every primary.
     slot: Option<SlotId>,
     commands: Vec<Cmd>,
+    /// Whether an OOM error is returned as the reply.
+    may_lack_memory: bool,
+}
+
+/// The outcome of commands for which the server may have no memory.
+#[derive(Debug)]
+pub(super) enum Attempt {
+    Done,
+    /// No command has run.
+    Refused(String),
+    /// A command was refused, and the others of its transaction have run.
+    PartlyRefused(String),
 }
 
 impl Unit {
@@ -37,7 +49,7 @@ impl Unit {
             all.push(command);
         }
         all.extend(is_transaction.then(|| redis::cmd("EXEC")));
-        Self { slot, commands: all }
+        Self { slot, commands: all, may_lack_memory: false }
     }
 
     /// One transaction with the commands of `units`, which have the same slot.
@@ -46,7 +58,7 @@ impl Unit {
         commands.extend(units.flat_map(Self::body).cloned());
         commands.push(redis::cmd("EXEC"));
 
-        Self { slot, commands }
+        Self { slot, commands, may_lack_memory: false }
     }
 
     /// The commands without MULTI and EXEC.
@@ -177,6 +189,23 @@ impl Destination {
             replies.extend(last);
         }
         Ok(replies)
+    }
+
+    /// Runs the commands of one key as a transaction, which the server may refuse for lack of memory.
+    pub(super) fn attempt(
+        &mut self,
+        slot: SlotId,
+        commands: Vec<Words>,
+    ) -> Result<Attempt, String> {
+        let unit = Unit { may_lack_memory: true, ..Unit::atomic(Some(slot), commands) };
+        let reply = self.run(&[unit])?.pop().unwrap_or_default();
+        let has_run = matches!(reply, Value::Array(_));
+
+        Ok(match self.seed.check(reply) {
+            Ok(_) => Attempt::Done,
+            Err(reason) if has_run => Attempt::PartlyRefused(reason),
+            Err(reason) => Attempt::Refused(reason),
+        })
     }
 
     /// Runs the units of each slot as one transaction. When a move of the slot is cancelled, a primary
@@ -313,6 +342,12 @@ fn exchange<'a>(
 /// The last reply of a command or transaction, or its first error with the failed command's name
 /// and first argument.
 fn last_reply(server: &Server, unit: &Unit, replies: Vec<Value>) -> Result<Value, String> {
+    if unit.may_lack_memory
+        && let Some(refusal) = replies.iter().find(|reply| lacks_memory(reply))
+    {
+        return Ok(refusal.clone());
+    }
+
     replies.into_iter().zip(&unit.commands).try_fold(Value::Nil, |_, (reply, command)| {
         // EXEC returns the errors of its commands inside its array.
         let items = reply.as_sequence().filter(|_| unit.commands.len() > 1).unwrap_or_default();
@@ -327,6 +362,18 @@ fn last_reply(server: &Server, unit: &Unit, replies: Vec<Value>) -> Result<Value
             format!("{error} (at {:.100})", words.collect::<Vec<_>>().join(" "))
         })
     })
+}
+
+/// Whether `reply` is an OOM error, an EXECABORT because of one, or an EXEC's array with one.
+fn lacks_memory(reply: &Value) -> bool {
+    match reply {
+        Value::Array(items) => items.iter().any(lacks_memory),
+        Value::ServerError(error) if error.code() == "EXECABORT" => {
+            error.details().is_some_and(|details| details.contains("OOM "))
+        }
+        Value::ServerError(error) => error.code() == "OOM",
+        _ => false,
+    }
 }
 
 /// Whether `reply` means that the command did not run, and can be retried on another node or later.

@@ -17,6 +17,7 @@ mod expiry_hold;
 mod flush_guard;
 pub mod follow;
 mod keys;
+mod pieces;
 mod psync;
 mod replay;
 pub mod restore;

@@ -1,6 +1,7 @@
 //! A pipelining Redis connection whose errors name the server.
 
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use redis::{Pipeline, Value};
 
@@ -9,6 +10,10 @@ use super::connection::Connection;
 
 /// The COUNT of each SCAN call.
 const SCAN_KEYS: usize = 256;
+/// How long a server may refuse a command for lack of memory. A node takes up to 7 s to return the
+/// buffers of earlier commands.
+pub(super) const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const MEMORY_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A connection to a Redis server, with its selected database.
 pub struct Server {
@@ -97,10 +102,10 @@ impl Server {
         Ok(keys)
     }
 
-    /// The server's `proto-max-bulk-len`; `None` if it does not allow CONFIG GET.
-    pub(super) fn max_argument_bytes(&mut self) -> Result<Option<usize>, String> {
+    /// A numeric setting of the server; `None` if it lacks that, or does not allow CONFIG GET.
+    pub(super) fn setting(&mut self, name: &str) -> Result<Option<usize>, String> {
         let mut config = Pipeline::new();
-        config.cmd("CONFIG").arg("GET").arg("proto-max-bulk-len");
+        config.cmd("CONFIG").arg("GET").arg(name);
         let value = self.ask(&mut config)?.pop().and_then(|reply| strings(reply)?.pop());
         Ok(value.and_then(|value| String::from_utf8(value).ok()?.parse().ok()))
     }
@@ -129,6 +134,21 @@ impl Server {
         commands.add_command(command);
         let reply = self.ask(&mut commands)?.pop().unwrap_or_default();
         self.check(reply)
+    }
+
+    /// Like [`Self::query_one`], but repeats the command while the server has no memory for it.
+    pub(super) fn query_when_room(&mut self, command: &redis::Cmd) -> Result<Value, String> {
+        let deadline = Instant::now() + MEMORY_TIMEOUT;
+
+        loop {
+            let reply = self.ask(Pipeline::new().add_command(command.clone()))?.pop();
+            let is_refused = matches!(&reply, Some(Value::ServerError(it)) if it.code() == "OOM");
+            if !is_refused || Instant::now() >= deadline {
+                return self.check(reply.unwrap_or_default());
+            }
+
+            std::thread::sleep(MEMORY_RETRY_DELAY);
+        }
     }
 
     /// The payloads of all messages that this subscriber has been sent so far.

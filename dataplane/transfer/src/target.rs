@@ -1,22 +1,23 @@
 //! Writes imported keys to a node or cluster.
 //!
 //! A collection and its expiry are written in one transaction, so no client sees a partial value
-//! and no key is left without its TTL. Only a value too large for a transaction is written in
-//! pieces.
+//! and no key is left without its TTL. Only if the target has no room for that transaction is it
+//! written in pieces.
 
 use std::collections::BTreeMap;
 
 use base::slot::slot_of;
 use redis::Value;
-use store::rdb::Entry;
+use store::rdb::{self, Entry};
 
-use super::destination::{Destination, Unit};
+use super::destination::{Attempt, Destination, Unit};
 use super::expiry_hold::ExpiryHold;
 use super::flush_guard::announce;
-use super::server::Server;
+use super::pieces::{PieceWriter, queued_bytes};
+use super::server::{MEMORY_TIMEOUT, Server};
 use crate::counts::keys as counted;
 use crate::now;
-use crate::restore::encode::{key_commands, restore_command};
+use crate::restore::encode::{key_commands, piece_commands, restore_command};
 use crate::restore::words::{Words, words};
 
 /// The default `proto-max-bulk-len`.
@@ -24,8 +25,8 @@ const DEFAULT_MAX_ARGUMENT_BYTES: usize = 512 << 20;
 /// Maximum size of a transaction, since a server queues at most 1 GiB. Larger keys are written
 /// in pieces.
 const MAX_TRANSACTION_BYTES: usize = 512 << 20;
-/// Size of each pipeline of a key that is written in pieces.
-const PIPELINE_BYTES: usize = 1 << 20;
+/// Size above which a key is written in pieces if the target refuses its transaction.
+const LARGE_KEY_BYTES: usize = 1 << 20;
 
 /// Error message for a source with several databases when the target URL selects a single database.
 pub const SEVERAL_DATABASES: &str = "the source has keys in several databases, and --to names one: remove the \
@@ -48,6 +49,8 @@ pub struct Target {
     on_existing: OnExisting,
     /// The lowest `proto-max-bulk-len` of the target's servers.
     max_argument_bytes: usize,
+    /// The size of a transaction above which the target might close the connection.
+    max_transaction_bytes: usize,
     /// Whether the target can store the memcached metadata of strings.
     has_items: bool,
     /// Whether the target allows RESTORE; `None` until a key has an idle time or an LFU counter.
@@ -77,8 +80,10 @@ impl Target {
         announce(&mut destination)?;
         let evicted_before =
             destination.servers().into_iter().map(evicted_keys).collect::<Result<_, _>>()?;
-        let limits = destination.servers().into_iter().map(Server::max_argument_bytes);
-        let limit = limits.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().min();
+        let limit = lowest_limit(&mut destination, "proto-max-bulk-len")?;
+        // A quarter is left for the other clients, and for the error of the estimate.
+        let client_limit = lowest_limit(&mut destination, "maxmemory-clients")?;
+        let max_transaction_bytes = client_limit.map_or(usize::MAX, |bytes| bytes / 4 * 3);
         let mut has_items = true;
         for server in destination.servers() {
             has_items &= server.has_command("CL.SETMETA").unwrap_or(false);
@@ -89,6 +94,7 @@ impl Target {
             has_items,
             allows_restore: None,
             max_argument_bytes: limit.unwrap_or(DEFAULT_MAX_ARGUMENT_BYTES),
+            max_transaction_bytes: max_transaction_bytes.min(MAX_TRANSACTION_BYTES),
             db,
             source_db: None,
             evicted_before,
@@ -198,14 +204,13 @@ impl Target {
                     self.expired += 1
                 }
                 _ => {
-                    let mut commands = self.commands_of(entry)?;
-                    if let Some(hold) = &mut hold {
-                        commands.iter_mut().for_each(|command| hold.apply(command));
-                    }
-                    if commands.iter().map(queued_bytes).sum::<usize>() <= MAX_TRANSACTION_BYTES {
-                        units.push(Unit::atomic(Some(slot_of(&entry.key)), commands));
+                    let commands = self.commands_of(entry);
+                    let commands = self.prepare(entry, commands, hold.as_deref_mut())?;
+                    if is_large(entry, &commands) {
+                        self.write_large(entry, commands, hold.as_deref_mut())?;
+                        self.written += 1;
                     } else {
-                        self.write_in_pieces(&entry.key, commands)?;
+                        units.push(Unit::atomic(Some(slot_of(&entry.key)), commands));
                     }
                 }
             }
@@ -220,18 +225,32 @@ impl Target {
         ))
     }
 
-    /// Encodes the commands that write a key. Fails if one of them would make the server close the
-    /// connection.
-    fn commands_of(&mut self, entry: &Entry) -> Result<Vec<Words>, String> {
+    /// Encodes the commands that write a key in one transaction.
+    fn commands_of(&mut self, entry: &Entry) -> Vec<Words> {
         let limit = self.max_argument_bytes;
         let replace = self.on_existing == OnExisting::Replace;
 
         let restore = restore_command(entry, replace, limit);
-        let mut commands = match restore.filter(|_| self.probe_restore(&entry.key)) {
+        match restore.filter(|_| self.probe_restore(&entry.key)) {
             Some(restore) => vec![restore],
             None => key_commands(entry, replace, limit),
-        };
+        }
+    }
+
+    /// Adapts a key's commands to the target. Fails if one of them would make the server close the
+    /// connection.
+    fn prepare(
+        &self,
+        entry: &Entry,
+        mut commands: Vec<Words>,
+        hold: Option<&mut ExpiryHold>,
+    ) -> Result<Vec<Words>, String> {
         commands.retain(|command| self.has_items || command[0] != b"CL.SETMETA");
+        if let Some(hold) = hold {
+            commands.iter_mut().for_each(|command| hold.apply(command));
+        }
+
+        let limit = self.max_argument_bytes;
         match commands.iter().flatten().map(Vec::len).find(|len| *len > limit) {
             None => Ok(commands),
             Some(len) => Err(format!(
@@ -254,22 +273,24 @@ impl Target {
         })
     }
 
-    fn write_in_pieces(&mut self, key: &[u8], commands: Vec<Words>) -> Result<(), String> {
-        let needed_order = std::mem::replace(&mut self.destination.needs_order, true);
-        let (mut units, mut bytes, count) = (Vec::new(), 0, commands.len());
-        for (n, command) in (1..).zip(commands) {
-            bytes += queued_bytes(&command);
-            units.push(Unit::atomic(Some(slot_of(key)), vec![command]));
-            if bytes >= PIPELINE_BYTES || n == count {
-                self.destination.run(&std::mem::take(&mut units)).map_err(|error| {
-                    format!("{error}\n{:.100} is incomplete", String::from_utf8_lossy(key))
-                })?;
-                bytes = 0;
-            }
+    /// Writes a large key in one transaction if the target has room for that, and otherwise in pieces.
+    fn write_large(
+        &mut self,
+        entry: &Entry,
+        whole: Vec<Words>,
+        hold: Option<&mut ExpiryHold>,
+    ) -> Result<(), String> {
+        let slot = slot_of(&entry.key);
+        let may_fit = whole.iter().map(queued_bytes).sum::<usize>() <= self.max_transaction_bytes;
+        if let Some(whole) = may_fit.then_some(whole)
+            && matches!(self.destination.attempt(slot, whole)?, Attempt::Done)
+        {
+            return Ok(());
         }
-        self.destination.needs_order = needed_order;
-        self.written += 1;
-        Ok(())
+
+        let commands = self.prepare(entry, piece_commands(entry), hold)?;
+        let run = |piece| self.destination.attempt(slot, piece);
+        PieceWriter { run, memory_timeout: MEMORY_TIMEOUT }.write(&entry.key, commands)
     }
 
     /// Whether each key exists on the target.
@@ -291,7 +312,16 @@ fn evicted_keys(server: &mut Server) -> Result<(String, u64), String> {
     Ok((id, server.info("stats")?.number("evicted_keys")))
 }
 
-/// An estimate of the memory that a server needs to queue `command` in a transaction.
-fn queued_bytes(command: &Words) -> usize {
-    256 + command.iter().map(|word| word.len() + 16).sum::<usize>()
+/// The lowest value of a limit among the target's servers, to which 0 means none.
+fn lowest_limit(destination: &mut Destination, name: &str) -> Result<Option<usize>, String> {
+    let limits = destination.servers().into_iter().map(|server| server.setting(name));
+    let limits = limits.collect::<Result<Vec<_>, _>>()?;
+
+    Ok(limits.into_iter().flatten().filter(|limit| *limit > 0).min())
+}
+
+/// Whether a key's `commands` may be worth dividing. A document or a sketch has only one.
+fn is_large(entry: &Entry, commands: &[Words]) -> bool {
+    !matches!(entry.value, rdb::Value::Json(_) | rdb::Value::Sketch(..))
+        && commands.iter().map(queued_bytes).sum::<usize>() > LARGE_KEY_BYTES
 }

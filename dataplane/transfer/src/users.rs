@@ -40,7 +40,7 @@ pub fn report_uncopied(source: &Address, target: &Address) -> Result<(), String>
 
 /// The lines of ACL LIST on one server.
 fn list(server: &mut Server) -> Result<Vec<Vec<u8>>, String> {
-    let lines = strings(server.query_one(redis::cmd("ACL").arg("LIST").clone())?);
+    let lines = strings(server.query_when_room(redis::cmd("ACL").arg("LIST"))?);
     lines.ok_or_else(|| "unexpected reply to ACL LIST".into())
 }
 
@@ -75,7 +75,7 @@ pub fn restore(text: &[u8], mut servers: Vec<&mut Server>) -> Result<usize, Stri
     let lines = text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
     for line in lines.clone().filter(|line| !is_default(line)) {
         let set_user = set_user(words(line));
-        servers.iter_mut().try_for_each(|server| server.query_one(set_user.clone()).map(drop))?;
+        servers.iter_mut().try_for_each(|server| server.query_when_room(&set_user).map(drop))?;
     }
     if let Some((line, (first, others))) =
         lines.clone().find(|line| is_default(line)).zip(servers.split_first_mut())
@@ -86,7 +86,7 @@ pub fn restore(text: &[u8], mut servers: Vec<&mut Server>) -> Result<usize, Stri
         let is_kept =
             |word: &&[u8]| own.is_empty() || *word != b"nopass" && !word.starts_with(b"#");
         let set_user = set_user(words(line).filter(is_kept).chain(own.iter().copied()));
-        first.query_one(set_user.clone())?;
+        first.query_when_room(&set_user)?;
         // The others may get the change from the first one earlier, and then reject this client.
         others.iter_mut().try_for_each(|server| server.query_unless_locked_out(&set_user))?;
     }

@@ -1,9 +1,9 @@
 //! Encodes an imported key as the commands that create it, each of a bounded size.
 
 use shards::time::UnixMs;
-use store::KeyUsage;
 use store::rdb::{Entry, Value, sketch_payload, stream_commands, stream_payload};
 use store::rdb::{json_payload, value_payload};
+use store::{ItemMeta, KeyUsage};
 
 use super::words::{Words, text, words};
 
@@ -11,11 +11,23 @@ use super::words::{Words, text, words};
 const COMMAND_ITEMS: usize = 1_000;
 /// Size in bytes after which no more items are added to a command.
 const COMMAND_BYTES: usize = 1 << 20;
+/// The same for a key that is written in pieces. A node keeps buffers for long commands, which would
+/// take the room of the last pieces.
+pub(crate) const PIECE_BYTES: usize = 64 << 10;
 
 /// The commands that create an imported key with its expiry. With `replace`, they first delete any
 /// old value. A stream is sent entry by entry if its serialized form would exceed
 /// `max_argument_bytes`.
 pub fn key_commands(entry: &Entry, replace: bool, max_argument_bytes: usize) -> Vec<Words> {
+    bounded_commands(entry, replace, max_argument_bytes, COMMAND_BYTES)
+}
+
+fn bounded_commands(
+    entry: &Entry,
+    replace: bool,
+    max_argument_bytes: usize,
+    command_bytes: usize,
+) -> Vec<Words> {
     let key = &entry.key[..];
     let expiry = entry.expires.map(|UnixMs(at)| text(at));
     let restore = |payload| vec![b"RESTORE".to_vec(), key.to_vec(), text(0), payload];
@@ -25,22 +37,31 @@ pub fn key_commands(entry: &Entry, replace: bool, max_argument_bytes: usize) -> 
             let mut set = words(&[b"SET", key, value]);
             set.extend(expiry.into_iter().flat_map(|at| [b"PXAT".to_vec(), at]));
             let Value::Item(_, meta) = entry.value else { return vec![set] };
-            let numbers = [meta.flags.into(), meta.cas, meta.state.into()].map(text);
-            return vec![set, [&words(&[b"CL.SETMETA", key])[..], &numbers].concat()];
+            return vec![set, meta_command(key, meta)];
         }
         Value::List(items) => {
-            add_items(&mut commands, &[b"RPUSH", key], items.iter().map(|item| [item.clone()]));
+            add_items(
+                &mut commands,
+                &[b"RPUSH", key],
+                command_bytes,
+                items.iter().map(|item| [item.clone()]),
+            );
         }
         Value::Set(items) => {
-            add_items(&mut commands, &[b"SADD", key], items.iter().map(|item| [item.clone()]));
+            add_items(
+                &mut commands,
+                &[b"SADD", key],
+                command_bytes,
+                items.iter().map(|item| [item.clone()]),
+            );
         }
         Value::SortedSet(members) => {
             let items = members.iter().map(|(score, member)| [text(score), member.clone()]);
-            add_items(&mut commands, &[b"ZADD", key], items);
+            add_items(&mut commands, &[b"ZADD", key], command_bytes, items);
         }
         Value::Hash(fields) => {
             let items = fields.iter().map(|(field, value, _)| [field.clone(), value.clone()]);
-            add_items(&mut commands, &[b"HSET", key], items);
+            add_items(&mut commands, &[b"HSET", key], command_bytes, items);
             for (field, _, expires) in fields {
                 let Some(UnixMs(at)) = expires else { continue };
                 commands.push(words(&[b"HPEXPIREAT", key, &text(at), b"FIELDS", b"1", field]));
@@ -58,6 +79,29 @@ pub fn key_commands(entry: &Entry, replace: bool, max_argument_bytes: usize) -> 
     }
     commands.extend(expiry.map(|at| words(&[b"PEXPIREAT", key, &at])));
     commands
+}
+
+/// Like [`key_commands`] with `replace`, but also divides a long string or stream.
+pub(crate) fn piece_commands(entry: &Entry) -> Vec<Words> {
+    let (Value::String(value) | Value::Item(value, _)) = &entry.value else {
+        return bounded_commands(entry, true, PIECE_BYTES, PIECE_BYTES);
+    };
+    let key = &entry.key[..];
+    let (first, rest) = value.split_at(value.len().min(PIECE_BYTES));
+
+    let mut commands = vec![words(&[b"SET", key, first])];
+    commands.extend(rest.chunks(PIECE_BYTES).map(|part| words(&[b"APPEND", key, part])));
+    commands.extend(entry.expires.map(|UnixMs(at)| words(&[b"PEXPIREAT", key, &text(at)])));
+    if let Value::Item(_, meta) = entry.value {
+        commands.push(meta_command(key, meta));
+    }
+    commands
+}
+
+fn meta_command(key: &[u8], meta: ItemMeta) -> Words {
+    let numbers = [meta.flags.into(), meta.cas, meta.state.into()].map(text);
+
+    [&words(&[b"CL.SETMETA", key])[..], &numbers].concat()
 }
 
 /// The RESTORE that creates an imported key with its idle time or LFU counter. `None` if the key has
@@ -88,6 +132,7 @@ pub fn restore_command(entry: &Entry, replace: bool, max_argument_bytes: usize) 
 fn add_items<const N: usize>(
     commands: &mut Vec<Words>,
     head: &[&[u8]],
+    command_bytes: usize,
     items: impl Iterator<Item = [Vec<u8>; N]>,
 ) {
     let mut items = items.peekable();
@@ -96,7 +141,7 @@ fn add_items<const N: usize>(
         for item in items.by_ref().take(COMMAND_ITEMS) {
             bytes += item.iter().map(Vec::len).sum::<usize>();
             command.extend(item);
-            if bytes >= COMMAND_BYTES {
+            if bytes >= command_bytes {
                 break;
             }
         }
