@@ -186,6 +186,9 @@ impl Observations {
         }
         self.blame_expired_certificate(&mut problems);
         self.blame_clocks(&mut problems);
+        if self.status.stale.is_none() {
+            replica_sets::explain_small_replica(&self.status.nodes, &mut problems);
+        }
         // Without a leader, the sets may have changed, and their nodes may only be cut off.
         if let Some(map) = self.sharded_map.as_ref().filter(|_| self.status.stale.is_none()) {
             replica_sets::add_unavailable(map, &mut problems);

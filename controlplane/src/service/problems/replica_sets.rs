@@ -1,14 +1,34 @@
-//! Names the replica sets of a sharded cache that have lost all their in-sync copies. No running node
-//! belongs to such a set, so none reports it.
+//! Explains why a replica set does not serve, where none of its nodes can tell that alone.
 
 use base::replica_map::ReplicaMap;
 
 use super::kinds;
-use crate::api::Problem;
+use crate::api::{NodeStatus, Problem};
+use crate::placement::{CacheRole, CacheStatus};
 
 const REMEDY: &str = "Start a node of this set. If all are gone for good, run `corelane cluster remove` \
     for each: a spare then takes the slots without their keys, which `corelane import --skip` can add \
     from a backup.";
+
+const SMALL_REPLICA_REMEDY: &str = "Start the stopped nodes, or give the small replica more memory. To \
+    serve from the primary's copy alone, apply `acknowledge: primary` in spec.cluster; then delete keys \
+    until the replica is in sync, and change it back.";
+
+/// Names the ways out if a primary waits for replicas while one has no memory for its copy. Such a set
+/// does not even delete keys.
+pub(super) fn explain_small_replica(nodes: &[NodeStatus], problems: &mut [Problem]) {
+    let unserved =
+        || nodes.iter().filter_map(|it| it.cache.as_ref()).filter(|it| it.primary.is_none());
+    let lacks_memory =
+        |cache: &CacheStatus| cache.problems.iter().any(|it| it == CacheStatus::LACKS_MEMORY);
+    if !unserved().any(|it| it.role == CacheRole::Primary) || !unserved().any(lacks_memory) {
+        return;
+    }
+
+    for problem in problems.iter_mut().filter(|it| it.kind == kinds::CACHE_UNAVAILABLE.name) {
+        problem.remedy = SMALL_REPLICA_REMEDY.into();
+    }
+}
 
 /// Adds `cache_unavailable` for each set with slots whose copies are all `node_down` in `problems`.
 pub(super) fn add_unavailable(map: &ReplicaMap, problems: &mut Vec<Problem>) {

@@ -47,6 +47,26 @@ fn a_replica_with_a_lower_limit_than_its_keys_need_is_reported() {
 }
 
 #[test]
+fn a_primary_that_waits_for_a_small_replica_names_the_way_out() {
+    let remedy = |first_role: &str, problems: &[&str]| {
+        let mut seen = Observations { now: NOW, ..Observations::default() };
+        for (name, role, problems) in [("1", first_role, &[][..]), ("2", "replica", problems)] {
+            let cache = json!({
+                "role": role, "epoch": 1, "inSync": false, "copies": 2, "lag": 0,
+                "usedBytes": 0, "limitBytes": 0, "problems": problems,
+            });
+            let status = json!({"name": name, "role": "voter", "serves": 0, "cache": cache});
+            seen.status.nodes.push(serde_json::from_value(status).unwrap());
+        }
+        seen.problems().into_iter().find(|it| it.kind == "cache_unavailable").unwrap().remedy
+    };
+
+    assert!(remedy("primary", &[CacheStatus::LACKS_MEMORY]).contains("`acknowledge: primary`"));
+    assert!(!remedy("primary", &[]).contains("acknowledge"));
+    assert!(!remedy("replica", &[CacheStatus::LACKS_MEMORY]).contains("acknowledge"));
+}
+
+#[test]
 fn crashes_are_summed_over_the_cluster() {
     let restarting = |counts: [u32; 3]| {
         let nodes = counts.map(|count| (json!({}), json!({"recentCrashes": count})));
