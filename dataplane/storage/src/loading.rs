@@ -24,6 +24,7 @@ use std::time::{Duration, Instant};
 
 use base::ids::{ShardId, SlotId};
 use base::partition::Partition;
+use base::room::{self, Need};
 use base::time::Now;
 use store::journal::{
     Batches, CrossShardTransfer, LoadError, Loader, Part, Position, Record, TransferredValue,
@@ -684,7 +685,8 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
     pub fn end(&mut self) -> Result<(), Stopped> {
         self.drain()?;
         // The keys that came last would otherwise leave the node without room for its work.
-        if self.has_shrunk || base::room::is_exhausted() {
+        let lacks_room = room::current().is_some_and(|room| room.above(Need::Write) < 0);
+        if self.has_shrunk || lacks_room {
             self.shrink()?;
         }
 
