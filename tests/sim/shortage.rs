@@ -268,8 +268,8 @@ fn an_operator_connects_after_a_flood_and_earlier_clients_stay() {
 
             let info = scene.ask(operator, "INFO clients\r\n");
             let clients = info.lines().find_map(|line| line.strip_prefix("connected_clients:"));
-            let guests = clients.unwrap().parse::<usize>().unwrap() - EARLIER_CLIENTS;
-            assert!(guests <= 32 * usize::from(shards), "{guests} guests");
+            let overflow = clients.unwrap().parse::<usize>().unwrap() - EARLIER_CLIENTS;
+            assert!(overflow <= 32 * usize::from(shards), "{overflow} overflow clients");
 
             for client in earlier {
                 assert_eq!(scene.ask(client, "PING\r\n"), "+PONG\r\n");

@@ -13,10 +13,10 @@ use store::stats::MemcachedStat;
 use super::RespServer;
 use super::blocking::blocked::WaitEnd;
 use super::conn::{Conn, Gate, Reason};
-use super::guests::has_room_for_clients;
 use super::migration::Mobility;
 use super::output::export::end_dumps;
 use super::output::pubsub::number_of;
+use super::overflow_clients::has_room_for_clients;
 use crate::shard::Context;
 use crate::shard::message::AcceptedConn;
 
@@ -74,8 +74,8 @@ impl RespServer {
 
     /// Registers an accepted connection with this shard.
     pub(crate) fn open<D: Driver>(&mut self, cx: &mut Context<'_, D>, conn: AcceptedConn) {
-        let is_guest = !has_room_for_clients(cx);
-        if is_guest && !self.evict_idle_guest(cx) {
+        let is_overflow = !has_room_for_clients(cx);
+        if is_overflow && !self.evict_idle_overflow_client(cx) {
             return self.refuse_admitted(cx, conn);
         }
 
@@ -106,10 +106,10 @@ impl RespServer {
         session.connection = number_of(key);
         session.is_direct = listener.service == Service::Direct;
 
-        if is_guest {
-            self.guests.push(key);
+        if is_overflow {
+            self.overflow_clients.push(key);
         } else {
-            self.guests.clear(); // there is room for them, too
+            self.overflow_clients.clear(); // there is room for them, too
         }
 
         let mobility =

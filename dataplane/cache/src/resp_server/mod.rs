@@ -22,12 +22,12 @@ mod conn;
 mod cross_shard;
 mod drain;
 mod execute;
-mod guests;
 mod input;
 mod lifecycle;
 mod lock_timer;
 mod migration;
 mod output;
+mod overflow_clients;
 mod rebalance;
 mod relayed;
 mod replica;
@@ -78,12 +78,12 @@ use execute::eviction::EvictionProgress;
 use execute::node_view::Node;
 use execute::prefetch::Prefetcher;
 use execute::scripts::RunningScript;
-pub(crate) use guests::admits_forwarded_client;
 use lock_timer::LockTimer;
 use migration::Migrations;
 pub(crate) use migration::MovedClient;
 use output::export::ExportQueue;
 use output::replies::Replies;
+pub(crate) use overflow_clients::admits_forwarded_client;
 use rebalance::{Moved, Rebalance};
 pub(crate) use slow_subscribers::SlowTopics;
 pub(crate) use socketless::SocketlessEvent;
@@ -125,7 +125,7 @@ pub(crate) struct RespServer {
     socketless: socketless::Socketless,
     clients: usize,
     /// The clients that have connected without room. Some may have left.
-    guests: Vec<ConnKey>,
+    overflow_clients: Vec<ConnKey>,
     batch: Box<Batch>,
     /// A second request batch that takes the place of `batch` while that one executes. Swapping
     /// boxes is cheaper than moving their contents.
@@ -289,7 +289,7 @@ impl RespServer {
             conns: ClientTable::default(),
             socketless: socketless::Socketless::default(),
             clients: 0,
-            guests: Vec::new(),
+            overflow_clients: Vec::new(),
             batch: Box::default(),
             spare_batch: None,
             prefetcher: Prefetcher::new(),

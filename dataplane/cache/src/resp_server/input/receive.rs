@@ -35,7 +35,7 @@ impl RespServer {
         if cx.shard.moves_connections()
             && !self.is_rebalancing()
             && self.migrations.wants_move(cx, &mut self.conns, key, recv_buffer)
-            && !self.is_pinned_guest(cx, key)
+            && !self.is_pinned_overflow_client(cx, key)
         {
             self.run_batch(cx);
             self.migrations.mark(cx.shard, self.conns.get(key));
