@@ -26,6 +26,15 @@ pub(crate) fn small_work_bytes() -> usize {
     room::unit() / 4
 }
 
+/// `text` without its leading and trailing line breaks.
+pub(crate) fn trim_line_breaks(text: &[u8]) -> &[u8] {
+    let line_end = |byte: &u8| matches!(byte, b'\r' | b'\n');
+    let start = text.iter().position(|byte| !line_end(byte)).unwrap_or(text.len());
+    let end = text.iter().rposition(|byte| !line_end(byte)).map_or(start, |at| at + 1);
+
+    &text[start..end]
+}
+
 /// Who reads a [`Reply`]. A script copies it into Lua, which takes memory once more.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Recipient {
@@ -322,10 +331,7 @@ impl Reply {
     /// Appends an error whose first word is its code. Leading and trailing line breaks are removed,
     /// and others become spaces.
     pub fn error(&mut self, text: &[u8]) {
-        let line_end = |byte: &u8| matches!(byte, b'\r' | b'\n');
-        let start = text.iter().position(|byte| !line_end(byte)).unwrap_or(text.len());
-        let end = text.iter().rposition(|byte| !line_end(byte)).map_or(start, |at| at + 1);
-        let text = &text[start..end];
+        let text = trim_line_breaks(text);
         match self.protocol {
             Protocol::Resp2 | Protocol::Resp3 => self.bytes.push(b'-'),
             Protocol::Memcached => self.bytes.extend_from_slice(b"SERVER_ERROR "),

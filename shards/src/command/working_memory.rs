@@ -246,7 +246,8 @@ impl Reply {
     /// Encodes elements that may not fit. A command that removes them does so only afterwards.
     #[inline]
     pub(crate) fn guarded(&mut self, encode: impl FnOnce(&mut Self)) -> Result<(), CommandError> {
-        let outer = self.begin_guard(Guard::On);
+        let has_written = self.recipient == Recipient::WritingScript;
+        let outer = self.begin_guard(if has_written { Guard::Lenient } else { Guard::On });
         encode(self);
         self.end_guard(outer)?;
 

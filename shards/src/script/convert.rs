@@ -243,12 +243,20 @@ unsafe fn write_table(lua: *mut lua_State) {
         let reply = &mut (*current()).reply;
         if has_field(lua, c"err", ffi::LUA_TSTRING) {
             let text = bytes_at(lua, -1).unwrap_or_default();
-            if reply.admits(text.len()) {
+            if large_result::is_deferred(text) {
+                large_result::write_line(lua, b'-');
+                count_error(lua, table, text);
+            } else if reply.admits(text.len()) {
                 reply.error(text);
                 count_error(lua, table, text);
             }
         } else if has_field(lua, c"ok", ffi::LUA_TSTRING) {
-            put_line(reply, b'+', bytes_at(lua, -1).unwrap_or_default());
+            let text = bytes_at(lua, -1).unwrap_or_default();
+            if large_result::is_deferred(text) {
+                large_result::write_line(lua, b'+');
+            } else {
+                put_line(reply, b'+', text);
+            }
         } else if has_field(lua, c"double", ffi::LUA_TNUMBER) {
             match ffi::lua_tonumber(lua, -1) {
                 value if value.is_nan() && reply.protocol == Protocol::Resp2 => reply.bulk(b"nan"),

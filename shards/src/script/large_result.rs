@@ -18,7 +18,7 @@ use store::pace;
 use super::api::bytes_at;
 use super::convert::write_top;
 use super::engine::current;
-use crate::reply::Guard;
+use crate::reply::{Guard, trim_line_breaks};
 
 /// The stack index of the table of long strings. The script's message handler no longer needs it.
 const STRINGS: c_int = 1;
@@ -77,12 +77,51 @@ pub(super) unsafe fn write_string(lua: *mut lua_State) {
     // SAFETY: as above.
     unsafe {
         let text = bytes_at(lua, -1).unwrap_or_default();
+        if !is_deferred(text) {
+            return (*current()).reply.bulk(text);
+        }
+
+        let offset = (*current()).reply.bulk_frame(text.len());
+        defer_string(lua, offset, text.len());
+    }
+}
+
+/// Whether a string of the result is only noted, to be copied later.
+pub(super) fn is_deferred(text: &[u8]) -> bool {
+    // SAFETY: a script runs if there is an exchange, so its host is suspended.
+    text.len() >= LONG_STRING_BYTES
+        && unsafe { current().as_ref() }.is_some_and(|exchange| exchange.large_result.is_some())
+}
+
+/// Notes the [deferred](is_deferred) string on top of the stack as a status or an error, whose type byte is
+/// `kind`.
+///
+/// # Safety
+/// As in [`super::api`], within [`move_to_reply`].
+#[cold]
+pub(super) unsafe fn write_line(lua: *mut lua_State, kind: u8) {
+    // SAFETY: as above.
+    unsafe {
+        let frame = [kind, b'\r', b'\n'];
+        let reply = &mut (*current()).reply;
+        if !reply.admits(frame.len()) {
+            return;
+        }
+
+        let offset = reply.bytes.len() + 1;
+        reply.bytes.extend_from_slice(&frame);
+        defer_string(lua, offset, bytes_at(lua, -1).unwrap_or_default().len());
+    }
+}
+
+/// Notes that the string on top of the stack, which has `len` bytes, belongs at `offset` of the frame.
+unsafe fn defer_string(lua: *mut lua_State, offset: usize, len: usize) {
+    // SAFETY: as above.
+    unsafe {
         let exchange = &mut *current();
         let reply = &mut exchange.reply;
-        let result = exchange.large_result.as_mut().filter(|_| text.len() >= LONG_STRING_BYTES);
-        let Some(result) = result else { return reply.bulk(text) };
+        let Some(result) = &mut exchange.large_result else { return };
 
-        let offset = reply.bulk_frame(text.len());
         let must_grow = result.offsets.len() == result.offsets.capacity();
         if must_grow && !room::has(Need::Completion, 2 * size_of_val(&result.offsets[..])) {
             reply.guard = Guard::Cut;
@@ -92,7 +131,7 @@ pub(super) unsafe fn write_string(lua: *mut lua_State) {
         }
 
         result.offsets.push(offset);
-        result.string_bytes += text.len();
+        result.string_bytes += len;
 
         let index = result.offsets.len() as ffi::lua_Integer;
         ffi::lua_pushvalue(lua, -1);
@@ -130,7 +169,7 @@ unsafe fn insert_strings(lua: *mut lua_State) -> bool {
             }
 
             pace::extend(&mut (*current()).reply.bytes, &(&(*result).frame)[copied..offset]);
-            pace::extend(&mut (*current()).reply.bytes, text);
+            append_string(&mut (*current()).reply.bytes, text);
             copied = offset;
 
             ffi::lua_pop(lua, 1);
@@ -144,6 +183,21 @@ unsafe fn insert_strings(lua: *mut lua_State) -> bool {
             pace::extend(&mut (*current()).reply.bytes, rest);
         }
         has_room
+    }
+}
+
+/// Appends a deferred string to `reply`, which ends with the header of a bulk string, or with the type byte
+/// of a status or an error. Those lose their line breaks, as in an ordinary result.
+fn append_string(reply: &mut Vec<u8>, text: &[u8]) {
+    let is_line_break = |byte: &u8| matches!(byte, b'\r' | b'\n');
+    let line = match reply.last() {
+        Some(b'+') => text,
+        Some(b'-') => trim_line_breaks(text),
+        _ => return pace::extend(reply, text),
+    };
+
+    for piece in pace::pieces(line) {
+        reply.extend(piece.iter().map(|byte| if is_line_break(byte) { b' ' } else { *byte }));
     }
 }
 
