@@ -145,6 +145,9 @@ pub struct Session {
     pub replies: ReplyMode,
     /// Whether `CLIENT NO-EVICT` is on.
     pub no_evict: bool,
+    /// Whether the client has sent a [pop](CommandSpec::is_pop) since it last had all its replies. It is
+    /// only kept while the memory of clients is limited.
+    pub awaits_pop: bool,
     /// Whether `CLIENT NO-TOUCH` is on.
     pub no_touch: bool,
     /// Whether the client has sent `READONLY`.
@@ -222,6 +225,7 @@ impl Session {
             prefix_bytes: 0,
             replies: ReplyMode::On,
             no_evict: false,
+            awaits_pop: false,
             no_touch: false,
             readonly: false,
             is_for_filters: false,
@@ -371,6 +375,7 @@ impl From<Session> for PortableSession {
             watched: _,
             has_refused_watch: _,
             prefix_bytes: _,
+            awaits_pop: _,
             is_for_filters: _,
             is_remote: _,
             topics: _,

@@ -93,7 +93,7 @@ impl<'a> Args<'a> {
     }
 
     /// The size of the buffer that holds the arguments. It is their own size for the call of a script.
-    pub(crate) fn inline_bytes(&self) -> usize {
+    pub fn inline_bytes(&self) -> usize {
         self.bytes.len()
     }
 

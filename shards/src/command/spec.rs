@@ -80,6 +80,11 @@ impl Flags {
     pub const MOVES: Self = Self(1 << 27);
     /// The command keeps its arguments outside the keys, like SUBSCRIBE, and asks for their room.
     pub const KEEPS_ARGS: Self = Self(1 << 28);
+    /// The reply may be the only copy of data that the command has removed, as with LPOP or GETDEL. The
+    /// table sets this flag for the key specification `RW access delete`, and for scripts that may write.
+    pub const POPS: Self = Self(1 << 29);
+    /// Like [`Self::POPS`], if the call has the option GET.
+    pub const POPS_WITH_GET: Self = Self(1 << 30);
 
     /// The union of both flag sets.
     pub const fn and(self, other: Self) -> Self {
@@ -352,6 +357,9 @@ impl From<&'static CommandSpec> for store::stats::CommandId {
     }
 }
 
+/// The index of the first option of a command with [`Flags::POPS_WITH_GET`], after its key and value.
+const FIRST_OPTION: usize = 3;
+
 const _: () = assert!(COMMANDS.len() <= store::counter::MAX_COMMANDS);
 
 impl CommandSpec {
@@ -376,6 +384,20 @@ impl CommandSpec {
     pub fn may_write(&self) -> bool {
         self.flags.has(Flags::WRITE)
             || self.request_policy == RequestPolicy::Script && !self.flags.has(Flags::READONLY)
+    }
+
+    /// Whether a call with `words` arguments, including its name, needs a look at [`Self::is_pop`].
+    #[inline]
+    pub fn may_pop(&self, words: usize) -> bool {
+        self.flags.has(Flags::POPS) || self.flags.has(Flags::POPS_WITH_GET) && words > FIRST_OPTION
+    }
+
+    /// Whether a call is a *pop*: its reply may be the only copy of data that it has removed.
+    #[inline]
+    pub fn is_pop(&self, args: &Args<'_>) -> bool {
+        let has_get = || args.from(FIRST_OPTION).any(|arg| arg.eq_ignore_ascii_case(b"get"));
+
+        self.may_pop(args.len()) && (self.flags.has(Flags::POPS) || has_get())
     }
 
     /// The name of the parent command, such as `client` for CLIENT LIST; `None` unless this is a

@@ -103,11 +103,22 @@ impl CommandSpec {
     }
 
     const fn request_policy(self, request_policy: RequestPolicy) -> Self {
-        Self { request_policy, ..self }
+        let is_script = matches!(request_policy, RequestPolicy::Script);
+        let spec = Self { request_policy, ..self };
+
+        if is_script && !self.flags.has(Flags::READONLY) { spec.pops() } else { spec }
     }
 
     const fn key_access(self, key_access: &'static [&'static str]) -> Self {
-        Self { key_access, ..self }
+        // A command with a second entry, like LMOVE, stores the data again.
+        let pops = matches!(key_access, [only] if matches!(only.as_bytes(), b"RW access delete"));
+        let spec = Self { key_access, ..self };
+
+        if pops { spec.pops() } else { spec }
+    }
+
+    const fn pops(self) -> Self {
+        Self { flags: self.flags.and(Flags::POPS), ..self }
     }
 
     const fn tips(self, tips: &'static [&'static str]) -> Self {

@@ -293,31 +293,110 @@ fn a_new_budget_holds_the_commands_of_the_turn_that_adopts_it() {
     });
 }
 
-/// Sends pops of twice the budget, and checks that all replies arrive after a pause.
-fn pop_and_read_later(scene: &mut Scene<'_>) {
-    const POPS: usize = 50;
-
-    let [admin, consumer, _] = scene.connect_to_each_shard();
-    scene.pipeline(&admin, &vec![format!("RPUSH queue {}", "v".repeat(10_000)); POPS]);
-    limit_clients(scene, &admin);
-
-    scene.send(&consumer, &["LPOP queue"; POPS]);
-    scene.send(&consumer, &["PING"]);
+/// Lets time pass on a network that buffers little, while no client reads.
+fn pause(scene: &mut Scene<'_>, millis: u64) {
     scene.world.node.net.borrow_mut().rates.window = 16 << 10;
 
-    for _ in 0..15 {
+    for _ in 0..millis / 100 {
         scene.world.node.net.borrow_mut().advance(Nanos(100 * Nanos::MILLISECOND.0));
         scene.world.settle();
     }
-    assert_eq!(evicted_clients(scene, &admin), "0", "{}", scene.label);
-    assert_ne!(scene.call(&admin, "LLEN queue"), ":0", "{}", scene.label);
+}
 
-    let replies = scene.receive(&consumer, POPS + 1);
-    assert!(replies[..POPS].iter().all(|reply| reply.len() >= 10_000), "{}", scene.label);
-    assert_eq!(scene.call(&admin, "LLEN queue"), ":0", "{}", scene.label);
+/// Stores values of `len` bytes with twice the budget, each with `store`, and takes them in one pipeline of
+/// `take`. All must arrive after a long pause. In the commands, `#` is a key of its own for each value.
+fn pop_and_read_later(scene: &mut Scene<'_>, len: usize, store: &str, take: &[&str]) {
+    let [admin, consumer, _] = scene.connect_to_each_shard();
+    let key = |number: usize| Scene::key_on(&number.to_string(), number / 3);
+    let keys: Vec<String> = (0..2 * BUDGET_BYTES / len).map(key).collect();
+    for key in &keys {
+        scene.call(&admin, &format!("{} {}", store.replace('#', key), "v".repeat(len)));
+    }
+    limit_clients(scene, &admin);
+
+    let takes_of = |key| take.iter().map(move |request| request.replace('#', key));
+    let requests: Vec<String> = keys.iter().map(String::as_str).flat_map(takes_of).collect();
+    scene.send(&consumer, &requests);
+    scene.send(&consumer, &["PING"]);
+
+    pause(scene, 6_000);
+    assert_eq!(evicted_clients(scene, &admin), "0", "{}: {take:?}", scene.label);
+
+    let replies = scene.receive(&consumer, requests.len() + 1);
+    let values = replies.iter().filter(|reply| reply.len() >= len);
+    assert_eq!(values.count(), keys.len(), "{}: {take:?}", scene.label);
 }
 
 #[test]
 fn pops_wait_for_a_consumer_that_reads_late() {
-    with_placement(Placement::OneShard, 0..3, pop_and_read_later);
+    let cases: [(usize, &str, &[&str]); 5] = [
+        (10_000, "RPUSH queue", &["LPOP queue"]),
+        (10_000, "RPUSH #", &["EVAL return(redis.call('LPOP',KEYS[1])) 1 #"]),
+        (10_000, "RPUSH queue", &["MULTI", "LPOP queue", "EXEC"]),
+        (10_000, "SET #", &["SET # new GET"]),
+        (70_000, "SET #", &["GETDEL #"]),
+    ];
+
+    for (len, store, take) in cases {
+        with_each_placement(0..1, |scene| pop_and_read_later(scene, len, store, take));
+    }
+}
+
+#[test]
+fn reads_behind_a_pop_do_not_get_its_client_closed() {
+    with_placement(Placement::OneShard, 0..1, |scene| {
+        let [admin, consumer, _] = scene.connect_to_each_shard();
+        scene.pipeline(&admin, &vec![format!("RPUSH list {}", "v".repeat(1_000)); 50]);
+        limit_clients(scene, &admin);
+
+        scene.send(&consumer, &[&["LPOP list"][..], &["LRANGE list 0 -1"; 20]].concat());
+        pause(scene, 6_000);
+
+        assert_eq!(scene.receive(&consumer, 21).len(), 21);
+    });
+}
+
+#[test]
+fn consumers_that_together_exceed_the_budget_have_five_seconds_to_read() {
+    const CONSUMERS: usize = 12;
+
+    for (pause_ms, are_closed) in [(4_000, false), (8_000, true)] {
+        with_each_placement(0..1, |scene| {
+            let admin = scene.connect();
+            let consumers: Vec<Peer> = (0..CONSUMERS).map(|_| scene.connect()).collect();
+            for _ in 0..CONSUMERS {
+                scene.call(&admin, &format!("RPUSH queue {}", "v".repeat(80_000)));
+            }
+            limit_clients(scene, &admin);
+
+            consumers.iter().for_each(|consumer| scene.send(consumer, &["LPOP queue"]));
+            pause(scene, pause_ms);
+
+            let mut evicted = String::new();
+            let waited_ms = elapsed_ms(scene, |scene| evicted = evicted_clients(scene, &admin));
+            assert!(waited_ms < 10, "{}: other clients wait {waited_ms} ms", scene.label);
+            assert_eq!(evicted != "0", are_closed, "{}", scene.label);
+        });
+    }
+}
+
+#[test]
+fn a_long_pipeline_of_writes_behind_a_pop_runs_before_its_client_reads() {
+    const WRITES: usize = 100;
+
+    with_placement(Placement::OneShard, 0..1, |scene| {
+        let [admin, client, _] = scene.connect_to_each_shard();
+        scene.call(&admin, &format!("RPUSH queue {}", "v".repeat(BUDGET_BYTES * 5 / 8)));
+        limit_clients(scene, &admin);
+
+        scene.send(&client, &["LPOP queue"]);
+        for _ in 0..WRITES {
+            pause(scene, 100);
+            scene.send(&client, &[format!("RPUSH done {}", "v".repeat(5_000))]);
+        }
+        pause(scene, 100);
+
+        assert_eq!(scene.call(&admin, "LLEN done"), format!(":{WRITES}"));
+        assert_eq!(scene.receive(&client, WRITES + 1).len(), WRITES + 1);
+    });
 }

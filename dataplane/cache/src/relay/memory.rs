@@ -29,21 +29,14 @@ impl Relay {
     #[cold]
     fn close_largest<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let clients = self.piped_clients().into_iter();
-        let mut backlogs: Vec<_> = clients.map(|key| (key, self.backlog(key))).collect();
-        backlogs.retain(|(_, bytes)| *bytes >= MIN_BACKLOG_BYTES);
-        backlogs.sort_by_key(|(_, bytes)| Reverse(*bytes));
+        let backlogs = clients.map(|key| (key, self.backlog(key))).collect();
 
-        let wanted = room::unit() / 2;
         let mut freed = 0;
         let mut closed = 0;
-        for (key, bytes) in backlogs {
+        for (key, bytes) in largest_backlogs(backlogs, room::unit() / 2) {
             self.close(cx, key);
             closed += 1;
-
             freed += bytes;
-            if freed >= wanted {
-                break;
-            }
         }
 
         if closed > 0 {
@@ -65,5 +58,38 @@ impl Relay {
         let link = pipe.other;
 
         replies + self.pipe(link).map_or(0, |pipe| pipe.backlog())
+    }
+}
+
+/// The clients to close, with their backlogs: the fewest that free `wanted` bytes, as far as they are slow.
+fn largest_backlogs(mut backlogs: Vec<(ConnKey, usize)>, wanted: usize) -> Vec<(ConnKey, usize)> {
+    backlogs.sort_by_key(|(_, bytes)| Reverse(*bytes));
+
+    let mut freed = 0;
+    backlogs.retain(|(_, bytes)| {
+        let is_needed = freed < wanted && *bytes >= MIN_BACKLOG_BYTES;
+        freed += bytes;
+        is_needed
+    });
+    backlogs
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_slowest_clients_are_closed() {
+        let closed = |wanted_buffers: usize| {
+            let key = |index| ConnKey { index, generation: 0 };
+            let backlogs = (0..).zip([2, 0, 8, 4]).map(|(n, it)| (key(n), it * MIN_BACKLOG_BYTES));
+            let closed = largest_backlogs(backlogs.collect(), wanted_buffers * MIN_BACKLOG_BYTES);
+
+            closed.iter().map(|(key, _)| key.index).collect::<Vec<_>>()
+        };
+
+        assert_eq!(closed(8), [2]);
+        assert_eq!(closed(9), [2, 3]);
+        assert_eq!(closed(100), [2, 3, 0]);
     }
 }

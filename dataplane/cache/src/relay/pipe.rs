@@ -110,13 +110,15 @@ impl Pipe {
         }
     }
 
-    /// Pauses the paired connection if too many bytes are unsent, or if there is a backlog and the node
-    /// is short of room. Returns whether it is paused.
-    pub(super) fn limit_input(&mut self, driver: &mut impl Driver) -> bool {
-        let is_full =
-            self.output.len() > HIGH_WATER_BYTES || self.backlog() > 0 && room::is_short();
+    /// Whether too many bytes are unsent, or there is a backlog and the node is short of room.
+    #[inline]
+    fn is_full(&self) -> bool {
+        self.output.len() > HIGH_WATER_BYTES || self.backlog() > 0 && room::is_short()
+    }
 
-        if is_full && !self.is_other_paused {
+    /// Pauses the paired connection if this one is full. Returns whether it is paused.
+    pub(super) fn limit_input(&mut self, driver: &mut impl Driver) -> bool {
+        if self.is_full() && !self.is_other_paused {
             self.is_other_paused = true;
             driver.pause(self.other);
         }
@@ -244,5 +246,33 @@ impl Relay {
         };
         cx.drain_socket(key, output);
         count_departure(cx);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shards::room::{Room, with_source};
+
+    use super::*;
+
+    fn full_node() -> Option<Room> {
+        Some(Room { free: 10 << 20, unit: 2 << 20, has_mostly_keys: true, kept_for_copies: 0 })
+    }
+
+    #[test]
+    fn a_full_node_buffers_nothing_more_behind_an_unfinished_send() {
+        let mut pipe = Pipe::to(ConnKey { index: 0, generation: 0 });
+        pipe.output = vec![0; 1_000];
+        assert_eq!(pipe.backlog(), 0, "these bytes only wait for the flush");
+        assert!(!with_source(full_node, || pipe.is_full()));
+
+        pipe.is_sending = true;
+        pipe.payload_len = 5_000;
+        assert_eq!(pipe.backlog(), 6_000);
+        assert!(with_source(full_node, || pipe.is_full()));
+        assert!(!pipe.is_full());
+
+        pipe.output = vec![0; HIGH_WATER_BYTES + 1];
+        assert!(pipe.is_full());
     }
 }

@@ -23,6 +23,8 @@ use crate::shard::Context;
 
 /// Size of a client's unsent replies above which the Redis proxy stops running its commands.
 const MAX_OUTPUT_BYTES: usize = 8 << 20;
+/// Like [`MAX_OUTPUT_BYTES`], for a client that awaits a pop. Closing it would lose the popped data.
+const MAX_POPPED_OUTPUT_BYTES: usize = 64 << 10;
 /// Size of a client's buffered requests above which the Redis proxy pauses reading from it.
 const MAX_INPUT_BYTES: usize = 256 << 10;
 /// The input buffer limit, instead of `MAX_INPUT_BYTES`, for a client that is in a blocking command
@@ -128,8 +130,19 @@ impl Client {
     pub(super) fn report_memory(&self, budget: &mut ClientBudget) {
         let output = self.output.len();
         let bytes = self.input.len() + self.round.memory() + output + self.session.memory();
+        let holds_pops = self.round.awaits_pop && output + self.round.reply_bytes() >= bytes / 2;
 
-        budget.update_proxied(self.key, bytes, output, &self.session.subscriptions.topics);
+        let topics = &self.session.subscriptions.topics;
+        budget.update_proxied(self.key, bytes, output, topics, holds_pops);
+    }
+
+    /// Whether the client's commands wait until it has read some replies.
+    #[inline]
+    fn must_read_first(&self) -> bool {
+        // A client with more input may be sending its whole pipeline before it reads.
+        let may_wait_early = self.round.awaits_pop && self.input.len() <= MAX_INPUT_BYTES;
+
+        self.output.len() > if may_wait_early { MAX_POPPED_OUTPUT_BYTES } else { MAX_OUTPUT_BYTES }
     }
 
     /// Runs a client of the Redis proxy: replies to its completed commands, forwards further ones
@@ -142,6 +155,10 @@ impl Client {
     ) -> Result<NextWake, CloseReason> {
         if self.session.subscriptions.has_lost_messages {
             return Err(CloseReason::LostMessages);
+        }
+
+        if self.round.is_empty() && self.output.len() == 0 {
+            self.round.awaits_pop = false;
         }
 
         let has_more = self.run_rounds(cx, links, routes)?;
@@ -159,7 +176,7 @@ impl Client {
         }
         let deadlines = [self.retry_at, self.stall.map(|(at, _)| at)];
         Ok(match deadlines.into_iter().flatten().min() {
-            _ if has_more && self.output.len() <= MAX_OUTPUT_BYTES => NextWake::Turn,
+            _ if has_more && !self.must_read_first() => NextWake::Turn,
             Some(at) => NextWake::At(at),
             None => NextWake::Event,
         })
@@ -196,7 +213,7 @@ impl Client {
             if self.retry_at.is_some() || self.round.is_empty() && self.session.is_closing {
                 return Ok(false);
             }
-            if self.output.len() > MAX_OUTPUT_BYTES {
+            if self.must_read_first() {
                 return Ok(true);
             }
             if !self.round.is_empty() {

@@ -104,7 +104,9 @@ impl Planner<'_> {
         match spec.proxy_route {
             ProxyRoute::Keys if has_keys(spec, args) => self.plan_keyed(spec, args),
             ProxyRoute::Keys | ProxyRoute::FirstSet => {
-                Ok(self.forward(Concurrency::Keyless, Dispatch::to(Target::Set(0)), args))
+                let dispatch =
+                    Dispatch { is_pop: spec.is_pop(args), ..Dispatch::to(Target::Set(0)) };
+                Ok(self.forward(Concurrency::Keyless, dispatch, args))
             }
             ProxyRoute::AnyPrimary => {
                 let dispatch = Dispatch { is_repeatable: true, ..Dispatch::to(Target::AnyPrimary) };
@@ -222,7 +224,8 @@ impl Planner<'_> {
         let target = slot.map_or(Target::Set(0), Target::Slot);
         let is_repeatable = spec.flags.has(Flags::READONLY);
         let is_script = spec.request_policy == RequestPolicy::Script;
-        let dispatch = Dispatch { is_repeatable, is_script, ..Dispatch::to(target) };
+        let is_pop = spec.is_pop(args);
+        let dispatch = Dispatch { is_repeatable, is_script, is_pop, ..Dispatch::to(target) };
         Ok(match may_block(spec, args) {
             true => {
                 self.session.is_blocking = self.concurrency.is_none();
@@ -278,8 +281,7 @@ impl Planner<'_> {
         for set in 0..self.routes.sets() {
             if !is_optional || self.routes.can_serve(set) {
                 let target = Target::Set(set);
-                let dispatch =
-                    Dispatch { target, lane, replies: 1, is_repeatable, is_script: false };
+                let dispatch = Dispatch { lane, is_repeatable, ..Dispatch::to(target) };
                 self.round.add_request(dispatch, |out| put_args(out, args));
             }
         }

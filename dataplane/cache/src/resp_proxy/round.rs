@@ -36,6 +36,13 @@ const MAX_READS_BEFORE_WRITE: usize = 64;
 /// Target total size of the replies to the requests that a client has in flight at once. The limit
 /// on in-flight requests shrinks when it is exceeded.
 const WAVE_BYTES: usize = 1 << 20;
+/// Like [`WAVE_BYTES`], for pops. Their replies can be neither refused nor fetched again, so their own
+/// window starts at one request.
+const POP_WAVE_BYTES: usize = 128 << 10;
+/// Factor by which the window of pops grows after a wave has filled it.
+const POP_WINDOW_GROWTH: usize = 4;
+/// Length from which a reply asks for room.
+const MIN_ASKING_BYTES: usize = 4 << 10;
 /// Size of a client's buffered replies above which further replies to reads are dropped, and the
 /// reads are repeated later. This replaces backpressure, since a shared connection to a primary
 /// cannot be paused for one client.
@@ -57,6 +64,9 @@ const DENIED_TIMEOUT: Nanos = millis(1_000);
 
 const NO_PRIMARY: &[u8] = b"-CLUSTERDOWN The slot has no primary; `corelane status` shows why\r\n";
 const NO_ROOM: &[u8] = b"-OOM the node has no memory left for this reply\r\n";
+const POP_REFUSED: &[u8] = b"-OOM the node has no memory left for this command\r\n";
+const REPLY_DROPPED: &[u8] =
+    b"-ERR The command was executed, but the node has no memory left for its reply\r\n";
 pub(super) const OUTCOME_UNKNOWN: &[u8] =
     b"-ERR The connection to the primary was lost; the command may or may not have been executed\r\n";
 const OVERTAKEN: &[u8] =
@@ -91,13 +101,44 @@ pub(super) struct Dispatch {
     pub(super) is_repeatable: bool,
     /// Whether the request is a script, which can return an error that looks like a redirect.
     pub(super) is_script: bool,
+    /// Whether the reply may be the only copy of data that the request has removed.
+    pub(super) is_pop: bool,
 }
 
 impl Dispatch {
     /// The default settings for a request to `target`: a single command, sent on a shared
     /// connection, that must not be executed twice.
     pub(super) fn to(target: Target) -> Self {
-        Self { target, lane: LinkKind::Shared, replies: 1, is_repeatable: false, is_script: false }
+        Self {
+            target,
+            lane: LinkKind::Shared,
+            replies: 1,
+            is_repeatable: false,
+            is_script: false,
+            is_pop: false,
+        }
+    }
+
+    /// Returns `reply` if the node has room for it, and otherwise an error. A write has taken effect, so it
+    /// may use more of the reserve, and never gets `-OOM`.
+    #[inline]
+    fn fitting_reply<'a>(&self, reply: &'a [u8]) -> &'a [u8] {
+        // INFO and SCAN must work without room.
+        let is_exempt = || {
+            self.is_repeatable
+                && reply.len() <= STEP_BYTES
+                && !matches!(self.target, Target::Slot(_))
+        };
+
+        if reply.len() < MIN_ASKING_BYTES || is_exempt() || has_room_for_reply(reply.len()) {
+            reply
+        } else if self.is_repeatable {
+            NO_ROOM
+        } else if has_room_to_complete(reply.len()) {
+            reply
+        } else {
+            REPLY_DROPPED
+        }
     }
 
     /// The request's ordering group, derived from its hash slot or replica set. Requests of one
@@ -177,6 +218,7 @@ struct Wave {
     /// One past the index of the last dispatched request that must not be executed twice. Only the
     /// reads from there on may be repeated.
     writes_end: usize,
+    pops: usize,
     reply_bytes: usize,
     is_denied: bool,
     /// Whether a primary has redirected a command that may have blocked.
@@ -204,6 +246,10 @@ pub(super) struct Round {
     wave: Wave,
     lost_writes: LostWrites,
     window: usize,
+    /// Maximum number of pops in a wave.
+    pop_window: usize,
+    /// Whether a pop has been added since the client last had all its replies.
+    pub(super) awaits_pop: bool,
     /// The times of the first and the latest failure in the current series of retries, used to
     /// enforce `RETRY_TIMEOUT`.
     failures: Option<(Nanos, Nanos)>,
@@ -223,6 +269,8 @@ impl Default for Round {
             wave: Wave::default(),
             lost_writes: LostWrites::default(),
             window: INITIAL_WINDOW,
+            pop_window: 1,
+            awaits_pop: false,
             failures: None,
             denied_since: None,
         }
@@ -233,6 +281,11 @@ impl Round {
     /// Bytes of the requests under way, and of their replies so far.
     pub(super) fn memory(&self) -> usize {
         self.encoded.len() + self.replies.len()
+    }
+
+    /// Bytes of the replies that wait for earlier ones.
+    pub(super) fn reply_bytes(&self) -> usize {
+        self.replies.len()
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -281,6 +334,8 @@ impl Round {
         let start = self.encoded.bytes.len();
         encode(&mut self.encoded);
         let bytes = start..self.encoded.bytes.len();
+
+        self.awaits_pop |= dispatch.is_pop;
         self.requests.push(Request { dispatch, bytes, state: RequestState::Unsent });
     }
 
@@ -315,6 +370,17 @@ impl Round {
             if reads > MAX_READS_BEFORE_WRITE && !request.dispatch.is_repeatable {
                 return;
             }
+            if request.dispatch.is_pop {
+                if self.wave.pops == self.pop_window {
+                    return;
+                }
+                if self.wave.pops == 0 && room::is_exhausted() {
+                    request.state = store(&mut self.replies, POP_REFUSED);
+                    continue;
+                }
+                self.wave.pops += 1;
+            }
+
             let is_sent =
                 send(index, &request.dispatch, &self.encoded.bytes[request.bytes.clone()]);
             request.state = if is_sent { RequestState::InFlight } else { RequestState::Bounced };
@@ -366,10 +432,10 @@ impl Round {
                 RequestState::Unsent
             }
             Ok(reply) => {
-                let is_refused = dispatch.is_repeatable && !has_room_for(reply);
+                let reply = dispatch.fitting_reply(reply);
 
                 self.wave.has_progress |= index == self.first_open;
-                self.store(if is_refused { NO_ROOM } else { reply })
+                self.store(reply)
             }
             Err(RequestFailure::Lost(primary)) if !dispatch.is_repeatable => {
                 self.lost_writes.add(primary);
@@ -380,9 +446,7 @@ impl Round {
     }
 
     fn store(&mut self, reply: &[u8]) -> RequestState {
-        let start = self.replies.bytes.len();
-        self.replies.bytes.extend_from_slice(reply);
-        RequestState::Done(start..start + reply.len())
+        store(&mut self.replies, reply)
     }
 
     /// Checks whether a write of unknown outcome can still take effect. Call this before
@@ -418,18 +482,29 @@ impl Round {
         if wave.has_progress {
             self.failures = None;
         }
-        let sent = wave.requests.len();
-        if wave.reply_bytes > WAVE_BYTES {
-            self.window = (sent * WAVE_BYTES / wave.reply_bytes).max(1);
-        } else if sent == self.window {
-            self.window = MAX_WINDOW.min(2 * sent);
-        }
+        self.resize_windows(&wave);
+
         let has_bounced =
             wave.requests.iter().any(|it| self.requests[*it].state == RequestState::Bounced);
         let must_retry = has_bounced && self.retry_bounced(&wave, is_sharded, now)?;
         wave.requests.clear();
         self.wave.requests = wave.requests;
         Ok(must_retry.then(|| now.after(RETRY_INTERVAL)))
+    }
+
+    fn resize_windows(&mut self, wave: &Wave) {
+        let sent = wave.requests.len();
+        if wave.reply_bytes > WAVE_BYTES {
+            self.window = (sent * WAVE_BYTES / wave.reply_bytes).max(1);
+        } else if sent == self.window {
+            self.window = MAX_WINDOW.min(2 * sent);
+        }
+
+        if wave.pops > 0 {
+            let fitting = wave.pops * POP_WAVE_BYTES / wave.reply_bytes.max(1);
+            let grown = self.pop_window.max(POP_WINDOW_GROWTH * wave.pops);
+            self.pop_window = fitting.min(grown).clamp(1, MAX_WINDOW);
+        }
     }
 
     /// Requeues the requests that were redirected or could not be sent, or gives them an error
@@ -511,10 +586,30 @@ fn is_too_much_to_buffer(buffered: usize) -> bool {
     buffered > STEP_BYTES && (buffered > REREAD_BYTES || room::is_short())
 }
 
-/// Whether the node has room for `reply`, and for its copy in the client's send buffer.
+/// Appends a request's `reply` to `replies`, and returns the request's new state.
 #[inline]
-fn has_room_for(reply: &[u8]) -> bool {
-    reply.len() <= STEP_BYTES || room::has(Need::Work, 2 * reply.len())
+fn store(replies: &mut Reply, reply: &[u8]) -> RequestState {
+    let start = replies.bytes.len();
+
+    replies.bytes.extend_from_slice(reply);
+    RequestState::Done(start..start + reply.len())
+}
+
+/// Whether the node has room for a reply of `len` bytes, and for its copy in the client's send buffer.
+fn has_room_for_reply(len: usize) -> bool {
+    if len > STEP_BYTES {
+        room::has(Need::Work, 2 * len)
+    } else {
+        room::with_reserve(|| room::take(2 * len))
+    }
+}
+
+/// Whether the reply of a write, which has `len` bytes, leaves the node its last unit of memory.
+fn has_room_to_complete(len: usize) -> bool {
+    room::has(Need::Completion, len) || {
+        room::reclaim();
+        room::has(Need::Completion, len)
+    }
 }
 
 #[cfg(test)]

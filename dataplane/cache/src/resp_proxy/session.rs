@@ -203,7 +203,7 @@ impl Planner<'_> {
 
     fn check_login(&mut self, identity: &LinkIdentity, effect: SessionEffect) -> PlanOutcome {
         let (target, lane) = (Target::AnyPrimary, LinkKind::Logins);
-        let dispatch = Dispatch { target, lane, replies: 2, is_repeatable: true, is_script: false };
+        let dispatch = Dispatch { lane, replies: 2, is_repeatable: true, ..Dispatch::to(target) };
         self.request(Concurrency::Exclusive, dispatch, Merge::Session(effect.into()), |out| {
             put_request(out, &[b"RESET"]); // logs out the previous client
             out.bytes.extend_from_slice(&identity.login);

@@ -236,8 +236,7 @@ impl Planner<'_> {
         names: &[Box<[u8]>],
     ) -> bool {
         let mut add = |target, lane, names: &[Box<[u8]>]| {
-            let dispatch =
-                Dispatch { target, lane, replies: 1, is_repeatable: true, is_script: false };
+            let dispatch = Dispatch { lane, is_repeatable: true, ..Dispatch::to(target) };
             self.round.add_request(dispatch, |out| {
                 out.array(1 + names.len());
                 out.text(commands[topic as usize]);

@@ -21,6 +21,7 @@ struct QueuedCommands {
     count: usize,
     slot: Option<SlotId>,
     has_failed: bool,
+    has_pop: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -102,6 +103,7 @@ impl Planner<'_> {
                 return Err(Rejection::Other("ERR the transaction is too large"));
             }
             put_args(&mut queue.commands, args);
+            queue.has_pop |= spec.is_pop(args);
             (queue.count, queue.slot) = (queue.count + 1, slot);
         }
         Ok(self.reply(|out| out.simple("QUEUED")))
@@ -143,7 +145,7 @@ impl Planner<'_> {
         // UNWATCH and DISCARD leave the watches on the link, so the next first WATCH removes them.
         let replies = 1 + usize::from(earlier.is_none());
         let (target, lane) = (Target::Slot(slot), LinkKind::Private);
-        let dispatch = Dispatch { target, lane, replies, is_repeatable: true, is_script: false };
+        let dispatch = Dispatch { lane, replies, is_repeatable: true, ..Dispatch::to(target) };
         let merge = Merge::Session(SessionEffect::Watch(slot).into());
         Ok(self.request(Concurrency::Exclusive, dispatch, merge, |out| {
             if earlier.is_none() {
@@ -182,6 +184,7 @@ impl Planner<'_> {
             replies: queue.count + 2,
             is_repeatable: false,
             is_script: false,
+            is_pop: queue.has_pop,
         };
         Ok(self.request(concurrency, dispatch, Merge::Exec, |out| {
             put_request(out, &[b"MULTI"]);

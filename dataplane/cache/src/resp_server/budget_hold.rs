@@ -34,13 +34,15 @@ pub(super) enum Hold {
     Publishers,
     /// The commands of clients with long unread replies.
     LongReplies,
+    /// The commands of clients that await a pop.
+    Pops,
     All,
 }
 
 impl Hold {
     /// What a shard with this hold adds to [`NodeHolds`].
     fn weight(self) -> u64 {
-        if self == Self::None { 0 } else { 1 << (COUNT_BITS * self as u32) }
+        if self == Self::None { 0 } else { 1 << (COUNT_BITS * (self as u32 - 1)) }
     }
 }
 
@@ -61,7 +63,7 @@ impl NodeHolds {
 
     pub(super) fn strictest(&self) -> Hold {
         let counts = self.0.load(Ordering::Relaxed);
-        let levels = [Hold::All, Hold::LongReplies, Hold::Publishers];
+        let levels = [Hold::All, Hold::Pops, Hold::LongReplies, Hold::Publishers];
 
         levels.into_iter().find(|hold| counts >= hold.weight()).unwrap_or_default()
     }
@@ -131,6 +133,7 @@ impl BudgetHold {
 /// The lowest level that holds all commands of a client.
 fn held_from(conn: &Conn) -> Hold {
     match conn.pending_output() {
+        ..LONG_REPLY_BYTES if conn.session.awaits_pop => Hold::Pops,
         ..LONG_REPLY_BYTES => Hold::All,
         _ if conn.session.is_subscriber() => Hold::Publishers,
         _ => Hold::LongReplies,

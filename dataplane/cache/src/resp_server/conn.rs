@@ -17,6 +17,7 @@ use shards::time::Nanos;
 use shards::timer_wheel::TimerId;
 
 use super::blocking::guard::{GuardObserver, WaitGuard};
+use super::client_budget::PopState;
 use super::cross_shard::in_flight::InFlight;
 use super::cross_shard::pipeline_window::{PipelineWindow, Progress};
 use super::cross_shard::queued::QueuedRequest;
@@ -126,6 +127,7 @@ pub(super) struct Conn {
     /// Whether execution is suspended until the client reads some of its replies.
     pub(super) over_output_limit: bool,
     pub(super) stall: OutputStall,
+    pub(super) pops: PopState,
     pub(super) messages: TrailingMessages,
     /// How long publishers have waited for this subscriber since it last caught up.
     pub(super) publisher_wait: Nanos,
@@ -191,6 +193,7 @@ impl Conn {
             reads: Default::default(),
             over_output_limit: false,
             stall: OutputStall::default(),
+            pops: PopState::default(),
             messages: TrailingMessages::default(),
             publisher_wait: Nanos(0),
             export: None,
@@ -235,10 +238,27 @@ impl Conn {
             return wanted;
         }
 
+        self.pipeline_window.admit(wanted, self.progress(), limit)
+    }
+
+    /// Whether a client that awaits a pop may forward a further request, if `maxmemory-clients` is `limit`.
+    pub(super) fn admit_to_forward(&mut self, limit: usize) -> bool {
+        if limit == 0 {
+            return true;
+        }
+        if self.in_flight.is_empty() {
+            self.pipeline_window.resize(self.progress(), limit);
+            return true;
+        }
+
+        self.pipeline_window.admit_next(self.in_flight.count())
+    }
+
+    #[inline]
+    fn progress(&self) -> Progress {
         let reply_bytes = self.sent + (self.reply.len() + self.order.len()) as u64;
-        let progress =
-            Progress { commands: self.session.commands as u32, reply_bytes: reply_bytes as u32 };
-        self.pipeline_window.admit(wanted, progress, limit)
+
+        Progress { commands: self.session.commands as u32, reply_bytes: reply_bytes as u32 }
     }
 
     /// Begins the wait of a blocking command on another shard, which gets the returned observer.

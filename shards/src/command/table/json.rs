@@ -47,6 +47,7 @@ pub(super) const ALL: &[CommandSpec] = &[
     read("json.arrlen", -2, "<key> [ <path> ]", reads::arrlen)
         .doc("1.0.0", "O(1) for each match", "Returns the lengths of arrays."),
     write("json.arrpop", -2, "<key> [ <path> [ <index> ] ]", edits::arrpop, SHRINK)
+        .pops()
         .doc("1.0.0", COST, "Removes and returns an element of arrays, by default the last."),
     write("json.arrtrim", 5, "<key> <path> <start> <stop>", edits::arrtrim, SHRINK)
         .doc("1.0.0", COST, "Keeps only a range of the elements of arrays."),

@@ -107,7 +107,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .key_access(&["RO access"])
         .doc("5.0.0", "O(N) in the number of entries returned", "Returns the entries after an ID of each stream, or waits for some."),
     command("xreadgroup", -7, "GROUP <group> <consumer> [ COUNT <count> ] [ BLOCK <milliseconds> ] [ CLAIM <min-idle-time> ] [ NOACK ] STREAMS <key> ... <id> ...", read::xread)
-        .is(Group::Stream, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::BLOCKING, Flags::MOVABLEKEYS], KeySpec::STREAMS)
+        .is(Group::Stream, &[Flags::WRITE, Flags::ALLOW_FULL, Flags::BLOCKING, Flags::MOVABLEKEYS, Flags::POPS], KeySpec::STREAMS)
         .request_policy(RequestPolicy::Gather)
         .key_access(&["RO access"])
         .doc("5.0.0", "O(N) in the number of entries returned", "Delivers new or pending entries to a consumer, or waits for some."),

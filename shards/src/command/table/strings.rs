@@ -66,7 +66,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .key_access(&["RO access"])
         .doc("2.4.0", "O(N) in the length of the reply", "Returns a part of the value of a key."),
     command("getset", 3, "<key> <value>", strings::getset)
-        .is(Group::String, &[Flags::WRITE, Flags::DENYOOM, Flags::FAST], KeySpec::ONE)
+        .is(Group::String, &[Flags::WRITE, Flags::DENYOOM, Flags::FAST, Flags::POPS], KeySpec::ONE)
         .key_access(&["RW access update"])
         .doc("1.0.0", "O(1)", "Sets the value of a key and returns the old one."),
     command("incr", 2, "<key>", counters::incr)
@@ -121,7 +121,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .key_access(&["OW update"])
         .doc("2.6.0", "O(1)", "Sets the value of a key and its lifetime in milliseconds."),
     command("set", -3, "<key> <value> [ NX | XX | IFEQ <comparison-value> | IFNE <comparison-value> | IFDEQ <digest> | IFDNE <digest> ] [ GET ] [ EX <seconds> | PX <milliseconds> | EXAT <unix-time-seconds> | PXAT <unix-time-milliseconds> | KEEPTTL ]", strings::set)
-        .is(Group::String, &[Flags::WRITE, Flags::DENYOOM, Flags::SETS_TTL], KeySpec::ONE)
+        .is(Group::String, &[Flags::WRITE, Flags::DENYOOM, Flags::SETS_TTL, Flags::POPS_WITH_GET], KeySpec::ONE)
         .key_access(&["RW access update variable_flags"])
         .doc("1.0.0", "O(1)", "Sets the value of a key, optionally under a condition. The old \
             value can have any type."),

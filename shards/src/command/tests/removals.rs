@@ -97,6 +97,48 @@ fn the_result_of_a_script_that_has_written_needs_no_room() {
 }
 
 #[test]
+fn a_long_status_or_error_of_a_script_that_has_written_needs_no_room() {
+    let script = r"local text = '\n' .. ('x'):rep(15e5) .. '\ry\n'
+                   redis.call('del', 'k') return {{ok = text}, {err = text}}";
+    let text = "x".repeat(1_500_000);
+
+    let reply = result_without_room(script);
+    assert!(reply == format!("*2\r\n+ {text} y \r\n-{text} y\r\n"), "{reply:.300}");
+}
+
+#[test]
+fn the_pop_of_a_script_that_has_written_may_take_a_unit() {
+    let pop = |recipient, len: usize| {
+        let mut reply = Reply { recipient, ..Reply::default() };
+        let element = vec![b'x'; len];
+
+        with_source(|| room_of(2 * UNIT), || reply.guarded(|reply| reply.bulk(&element)).is_ok())
+    };
+
+    assert!(pop(Recipient::WritingScript, UNIT * 3 / 4));
+    assert!(!pop(Recipient::WritingScript, UNIT));
+    assert!(!pop(Recipient::Client, UNIT * 3 / 4));
+}
+
+#[test]
+fn a_pop_is_a_call_whose_reply_may_be_the_only_copy_of_its_data() {
+    let is_pop = |line: &str| {
+        let words: Vec<_> = line.split(' ').map(str::as_bytes).collect();
+
+        lookup(words[0]).unwrap().is_pop(&OwnedArgs::of(&words).as_args())
+    };
+
+    let pops = "LPOP, BLMPOP, SPOP, BZPOPMIN, JSON.ARRPOP, GETDEL, GETSET, HGETDEL, XREADGROUP, \
+                EVAL, EVALSHA, FCALL, SET k v NX Get";
+    for line in pops.split(", ") {
+        assert!(is_pop(line), "{line}");
+    }
+    for line in "GET, DEL, INCR, RPOPLPUSH, RENAME, EVAL_RO, SET get get, SET k v NX".split(", ") {
+        assert!(!is_pop(line), "{line}");
+    }
+}
+
+#[test]
 fn a_result_that_repeats_one_string_does_not_fit() {
     let script = "local t = {('x'):rep(1e6)} for i = 2, 99 do t[i] = t[1] end
                   redis.call('del', 'k') return t";

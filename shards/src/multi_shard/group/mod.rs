@@ -449,6 +449,9 @@ impl Group {
 
 #[inline]
 fn requester_of(session: &Session) -> Requester {
-    let Session { connection, db, protocol, no_touch, no_evict, mode, .. } = *session;
+    let Session { connection, db, protocol, no_touch, mode, .. } = *session;
+    // A home must not discard popped data.
+    let no_evict = session.no_evict | session.awaits_pop;
+
     Requester { connection, db, protocol, no_touch, no_evict, mode }
 }

@@ -1,6 +1,7 @@
 //! Tests of request ordering, retries and memory limits in a proxy client's batch of commands.
 
 use shards::ids::SlotId;
+use shards::room::{Room, with_source};
 
 use super::*;
 
@@ -124,4 +125,68 @@ fn a_blocking_command_follows_any_number_of_failovers() {
     };
     assert!(!ends_within_100_retries(1_000));
     assert!(ends_within_100_retries(100), "a slot without a primary");
+}
+
+/// A node with this number of half units free.
+fn room_of<const HALF_UNITS: u64>() -> Option<Room> {
+    Some(Room { free: HALF_UNITS << 20, unit: 2 << 20, has_mostly_keys: true, kept_for_copies: 0 })
+}
+
+fn round_of_pops(count: usize) -> Round {
+    let mut round = round_of(&vec![(1, false); count]);
+    round.requests.iter_mut().for_each(|request| request.dispatch.is_pop = true);
+    round
+}
+
+#[test]
+fn the_window_of_pops_grows_only_while_their_replies_are_short() {
+    let waves = |reply_bytes: usize| {
+        let mut round = round_of_pops(30);
+        let reply = vec![b'+'; reply_bytes];
+
+        [(); 3].map(|()| wave(&mut round, Nanos(0), |_| Ok(&reply)).0.len())
+    };
+
+    assert_eq!(waves(10), [1, 4, 16]);
+    assert_eq!(waves(60_000), [1, 2, 2]);
+    assert_eq!(waves(1 << 20), [1, 1, 1]);
+}
+
+#[test]
+fn a_pop_without_room_is_not_sent() {
+    let mut round = round_of_pops(2);
+    round.requests[1].dispatch.is_pop = false;
+
+    let (sent, replies) = with_source(room_of::<3>, || wave(&mut round, Nanos(0), |_| Ok(OK)));
+    assert_eq!(sent, [1]);
+    assert_eq!(replies, [POP_REFUSED, OK]);
+}
+
+#[test]
+fn a_write_whose_reply_has_no_room_is_not_reported_as_refused() {
+    let replies = |source, reply: &[u8]| {
+        let mut round = round_of(&[(1, true), (1, false)]);
+
+        with_source(source, || wave(&mut round, Nanos(0), |_| Ok(reply)).1)
+    };
+
+    for len in [MIN_ASKING_BYTES, 500_000] {
+        let reply = vec![b'+'; len];
+        assert!(replies(room_of::<10>, &reply) == [&reply[..]; 2], "{len}");
+        assert!(replies(room_of::<3>, &reply) == [NO_ROOM, &reply], "{len}");
+        assert!(replies(room_of::<2>, &reply) == [NO_ROOM, REPLY_DROPPED], "{len}");
+    }
+    assert_eq!(replies(room_of::<0>, OK), [OK; 2]);
+}
+
+#[test]
+fn without_room_later_reads_are_fetched_again() {
+    let value = vec![b'+'; 100_000];
+    let mut round = round_of(&[(1, true); 3]);
+
+    for _ in 0..3 {
+        let (_, replies) =
+            with_source(room_of::<10>, || wave(&mut round, Nanos(0), |_| Ok(&value)));
+        assert!(replies == [&value[..]]);
+    }
 }

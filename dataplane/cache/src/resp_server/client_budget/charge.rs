@@ -18,6 +18,8 @@ pub(super) struct Charge {
     pub(super) referenced: usize,
     pub(super) is_evictable: bool,
     pub(super) is_subscriber: bool,
+    /// Whether the client awaits a pop, and mostly holds replies. A subscriber never does.
+    pub(super) holds_pops: bool,
 }
 
 impl Charge {
@@ -30,8 +32,11 @@ impl Charge {
         let received = conn.input.held() + conn.input.backlog.len();
         let input = received - conn.read_ahead() + conn.blocked_memory();
         let output = conn.pending_output() + conn.reply.blobs.len() * REFERENCE_BYTES;
+        let bytes = input + conn.session.memory() + output;
 
-        Self::new(conn, input + conn.session.memory() + output, conn.pending_large_values())
+        let charge = Self::new(conn, bytes, conn.pending_large_values());
+        let holds_pops = conn.session.awaits_pop && output >= bytes / 2 && !charge.is_subscriber;
+        Self { holds_pops, ..charge }
     }
 
     pub(super) fn new(conn: &Conn, bytes: usize, referenced: usize) -> Self {
@@ -39,7 +44,12 @@ impl Charge {
         let is_exempt = conn.session.no_evict || conn.export.is_some();
 
         let is_evictable = !is_exempt && bytes >= MIN_EVICTED_BYTES;
-        Self { bytes, referenced, is_evictable, is_subscriber: conn.session.is_subscriber() }
+        let is_subscriber = conn.session.is_subscriber();
+        Self { bytes, referenced, is_evictable, is_subscriber, holds_pops: false }
+    }
+
+    pub(super) fn popped_bytes(self) -> usize {
+        if self.holds_pops { self.bytes } else { 0 }
     }
 
     pub(super) fn subscriber_bytes(self) -> usize {

@@ -12,6 +12,7 @@ use super::node_usage::OtherShards;
 use super::{ClientBudget, LONG_REPLY_BYTES, MAX_PUBLISHER_WAIT, MIN_EVICTED_BYTES};
 use crate::resp_server::RespServer;
 use crate::resp_server::budget_hold::Hold;
+use crate::resp_server::conn::Conn;
 use crate::resp_server::cross_shard::in_flight::CrossShard;
 use crate::shard::Context;
 
@@ -116,10 +117,14 @@ impl RespServer {
             return;
         }
 
-        match self.conns.peek(key).filter(|conn| conn.reply.bytes.len() >= LONG_REPLY_BYTES) {
+        let has_long_replies = |conn: &&Conn| {
+            conn.reply.bytes.len() >= LONG_REPLY_BYTES
+                || conn.pops.takes_strings && !conn.reply.blobs.is_empty()
+        };
+        match self.conns.peek(key).filter(has_long_replies) {
             Some(conn) => {
                 self.client_budget.update(conn);
-                if self.client_budget.holds_pops(conn) {
+                if self.client_budget.must_read_first(conn) {
                     // Only a routed request can wait.
                     self.cross.get_or_insert_with(|| CrossShard::new(cx.shard.id, cx.now));
                 }

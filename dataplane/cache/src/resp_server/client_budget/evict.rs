@@ -12,6 +12,7 @@ use shards::time::Nanos;
 use super::charge::Charge;
 use super::enforce::unstored_bytes;
 use super::node_usage::OtherShards;
+use super::pops::POP_READ_TIME;
 use super::{DELIVERY_POLL_DELAY, MAX_PUBLISHER_WAIT, MIN_EVICTED_BYTES, READ_TIME};
 use crate::resp_server::RespServer;
 use crate::resp_server::budget_hold::Hold;
@@ -44,12 +45,38 @@ impl RespServer {
             self.spare_kept_state(&mut candidates);
         }
 
+        self.evict_largest(cx, candidates, hold);
+    }
+
+    /// Closes `candidates`, which are sorted by their bytes, until the excess ends or one gets more time.
+    fn evict_largest<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        candidates: Vec<(ConnKey, usize)>,
+        hold: Hold,
+    ) {
+        let now = cx.now.mono;
+        let mut largest_spared = 0;
+
         for (key, bytes) in candidates {
-            self.client_budget.largest = bytes;
-            if !self.client_budget.must_evict(OtherShards::read(cx))
-                || self.may_still_read(cx, key, bytes, hold)
-            {
+            self.client_budget.largest = bytes.max(largest_spared);
+            if !self.client_budget.must_evict(OtherShards::read(cx)) {
                 return;
+            }
+
+            let holds_pops = self.client_budget.charge_of(key).holds_pops;
+            if holds_pops && self.client_budget.spares_pops(now) {
+                if self.client_budget.has_mostly_pops() {
+                    return;
+                }
+                largest_spared = self.client_budget.largest;
+                continue;
+            }
+            if self.may_still_read(cx, key, bytes, hold) {
+                return;
+            }
+            if holds_pops {
+                self.client_budget.spares_pops_from = now.after(POP_READ_TIME);
             }
 
             if self.client_budget.release_proxied(key) {
@@ -68,7 +95,7 @@ impl RespServer {
             self.client_budget.unstored = unstored_bytes(cx);
         }
 
-        self.client_budget.largest = 0;
+        self.client_budget.largest = largest_spared;
     }
 
     /// Whether the clients exceed `maxmemory-clients`. Otherwise only the node's memory is short.

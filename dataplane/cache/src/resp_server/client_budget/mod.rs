@@ -11,6 +11,7 @@ mod charge;
 mod enforce;
 mod evict;
 mod node_usage;
+mod pops;
 mod proxied;
 #[cfg(test)]
 mod tests;
@@ -29,6 +30,7 @@ use super::slow_subscribers::SlowSubscribers;
 use charge::{Charge, REFERENCE_BYTES};
 use node_usage::OtherShards;
 pub(crate) use node_usage::PublishedUsage;
+pub(super) use pops::PopState;
 use proxied::{ProxiedClient, ProxiedClients};
 
 /// Smaller clients are never closed. They only have an ordinary request or reply under way.
@@ -81,6 +83,11 @@ pub(crate) struct ClientBudget {
     referenced: usize,
     /// The part of `total` that subscribers hold.
     subscribed: usize,
+    /// The part of `total` of the clients that mostly hold popped data.
+    popped: usize,
+    /// The time from which such clients get extra time again, after one has been closed. A crowd of stuck
+    /// consumers thus holds the others only once.
+    spares_pops_from: Nanos,
     /// The shard's large values that no key holds, such as messages and deleted values.
     unstored: usize,
     /// Upper bound of the largest evictable client. Only a recount lowers it.
@@ -118,22 +125,16 @@ impl ClientBudget {
     /// The length of a client's reply buffer at which it must be charged before its next command.
     #[inline]
     pub(super) fn next_charge(&self, conn: &Conn) -> usize {
-        if self.is_enabled() { conn.reply.bytes.len() + LONG_REPLY_BYTES } else { usize::MAX }
+        if !self.is_enabled() {
+            return usize::MAX;
+        }
+
+        conn.reply.bytes.len() + if conn.pops.takes_strings { 0 } else { LONG_REPLY_BYTES }
     }
 
     /// Whether the shard's clients have half of its share.
     pub(super) fn is_tight(&self) -> bool {
         self.is_enabled() && self.total > self.share / 2
-    }
-
-    /// Whether the pops of a client wait until it has read its replies. They must not take it above
-    /// the budget, since closing it would lose their elements.
-    #[inline]
-    pub(super) fn holds_pops(&self, conn: &Conn) -> bool {
-        self.is_tight()
-            && conn.pending_output() >= LONG_REPLY_BYTES
-            && conn.session.link.is_none()
-            && !conn.session.is_listening()
     }
 
     /// Forgets a closed connection.
@@ -189,15 +190,27 @@ impl ClientBudget {
         self.total -= charge.bytes;
         self.referenced -= charge.referenced;
         self.subscribed -= charge.subscriber_bytes();
+        self.popped -= charge.popped_bytes();
     }
 
     fn add(&mut self, charge: Charge) {
         self.total += charge.bytes;
         self.referenced += charge.referenced;
         self.subscribed += charge.subscriber_bytes();
+        self.popped += charge.popped_bytes();
 
         if charge.is_evictable {
             self.largest = self.largest.max(charge.bytes);
+        }
+    }
+
+    /// The latest charge of a client of the server or of the proxy port.
+    fn charge_of(&self, key: ConnKey) -> Charge {
+        let index = key.index as usize;
+
+        match self.proxied.clients.get(index) {
+            Some(Some(client)) if client.key == key => client.charge,
+            _ => self.charges.get(index).copied().unwrap_or_default(),
         }
     }
 
@@ -214,6 +227,7 @@ impl ClientBudget {
         self.total = 0;
         self.referenced = 0;
         self.subscribed = 0;
+        self.popped = 0;
         self.largest = 0;
 
         let mut evictable = Vec::new();
@@ -288,12 +302,16 @@ impl ClientBudget {
         let excess = self.excess.get_or_insert(new);
         excess.has_grown = usage > excess.first_usage.max(self.limit) + self.limit / GROWTH_DIVISOR;
 
-        if self.total - self.subscribed <= self.share / GROWTH_DIVISOR {
-            Hold::Publishers // holding the other clients would free next to nothing
-        } else if excess.has_grown {
-            Hold::All
-        } else {
+        // Clients that have next to nothing are not held.
+        let negligible = self.share / GROWTH_DIVISOR;
+        if self.total - self.subscribed <= negligible {
+            Hold::Publishers
+        } else if !excess.has_grown {
             Hold::LongReplies
+        } else if self.total - self.subscribed - self.popped <= negligible {
+            Hold::Pops
+        } else {
+            Hold::All
         }
     }
 }

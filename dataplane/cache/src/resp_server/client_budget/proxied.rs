@@ -77,6 +77,7 @@ impl ProxiedClients {
 
 impl ClientBudget {
     /// Records the memory of a client of the proxy port, of which `output` is in its send buffer.
+    /// `holds_pops` is whether it awaits a pop, and mostly holds replies.
     #[inline]
     pub(crate) fn update_proxied(
         &mut self,
@@ -84,6 +85,7 @@ impl ClientBudget {
         bytes: usize,
         output: usize,
         topics: &Topics,
+        holds_pops: bool,
     ) {
         if !self.is_enabled() {
             return;
@@ -96,7 +98,8 @@ impl ClientBudget {
 
         let is_evictable = bytes >= MIN_EVICTED_BYTES;
         let is_subscriber = topics.0.iter().any(|names| !names.is_empty());
-        let charge = Charge { bytes, referenced: 0, is_evictable, is_subscriber };
+        let holds_pops = holds_pops && !is_subscriber;
+        let charge = Charge { bytes, referenced: 0, is_evictable, is_subscriber, holds_pops };
 
         let previous = self.proxied.clients[index];
         let stalled_since =

@@ -1,3 +1,5 @@
+//! Tests of the sums of the budget, and of the holds and evictions that follow from them.
+
 use std::sync::Arc;
 
 use shards::session::Topics;
@@ -101,6 +103,26 @@ fn only_an_excess_that_grows_holds_all_commands() {
 }
 
 #[test]
+fn an_excess_of_popped_data_holds_only_pops_and_gives_time_to_read() {
+    let mut budget = budget(1);
+    let consumer = Charge { holds_pops: true, ..evictable(3_000) };
+    budget.charge(key(0), consumer);
+    assert_eq!(budget.follow_excess(ALONE, Nanos(0)), Hold::LongReplies);
+
+    budget.update_proxied(key(1), 3_000, 3_000, &Topics::default(), true);
+    assert_eq!(budget.follow_excess(ALONE, READ_TIME), Hold::Pops);
+    assert!(budget.charge_of(key(1)).holds_pops);
+
+    assert!(budget.spares_pops(READ_TIME));
+    assert!(!budget.spares_pops(pops::POP_READ_TIME));
+
+    let no_room = || {
+        Some(room::Room { free: 2 << 20, unit: 2 << 20, has_mostly_keys: true, kept_for_copies: 0 })
+    };
+    assert!(!room::with_source(no_room, || budget.spares_pops(READ_TIME)));
+}
+
+#[test]
 fn subscribers_hold_only_publishers() {
     let mut budget = budget(1);
 
@@ -114,10 +136,10 @@ fn subscribers_hold_only_publishers() {
 fn clients_of_the_proxy_port_share_the_budget() {
     let mut budget = ClientBudget { limit: 20_000, share: 20_000, ..ClientBudget::default() };
     budget.charge(key(0), evictable(9_000));
-    budget.update_proxied(key(1), 11_000, 0, &Topics::default());
+    budget.update_proxied(key(1), 11_000, 0, &Topics::default(), false);
     assert!(!budget.must_evict(ALONE));
 
-    budget.update_proxied(key(1), 12_000, 0, &Topics::default());
+    budget.update_proxied(key(1), 12_000, 0, &Topics::default(), false);
     let order = budget.recount([(key(0), evictable(9_000))].into_iter());
     assert_eq!(order, [(key(1), 12_000), (key(0), 9_000)]);
     assert!(budget.must_evict(ALONE));
@@ -130,15 +152,15 @@ fn clients_of_the_proxy_port_share_the_budget() {
 #[test]
 fn a_client_of_the_proxy_port_has_time_to_read_its_replies() {
     let mut budget = budget(1);
-    budget.update_proxied(key(0), 9_000, 8_000, &Topics::default());
-    budget.update_proxied(key(1), 9_000, 8_000, &Topics::default());
-    budget.update_proxied(key(2), 9_000, 100, &Topics::default());
+    budget.update_proxied(key(0), 9_000, 8_000, &Topics::default(), false);
+    budget.update_proxied(key(1), 9_000, 8_000, &Topics::default(), false);
+    budget.update_proxied(key(2), 9_000, 100, &Topics::default(), false);
     budget.proxied.watch_outputs(Nanos(0));
     assert!(budget.proxied.may_still_read(key(0), Nanos(1)));
     assert!(!budget.proxied.may_still_read(key(2), Nanos(1)), "it mostly holds requests");
 
-    budget.update_proxied(key(0), 9_500, 8_500, &Topics::default());
-    budget.update_proxied(key(1), 8_000, 7_000, &Topics::default());
+    budget.update_proxied(key(0), 9_500, 8_500, &Topics::default(), false);
+    budget.update_proxied(key(1), 8_000, 7_000, &Topics::default(), false);
     assert!(!budget.proxied.may_still_read(key(0), READ_TIME));
     assert!(budget.proxied.may_still_read(key(1), READ_TIME));
 }

@@ -8,7 +8,7 @@
 use std::collections::{HashSet, VecDeque};
 
 use driver::{Driver, Wait};
-use shards::command::Shard;
+use shards::command::{CommandSpec, Flags, Shard};
 use shards::time::Nanos;
 
 use super::lock_queue::{Grant, LockQueue, RemoteConn};
@@ -23,9 +23,14 @@ const RETRY_NS: u64 = 500_000;
 /// consist of messages that wait behind a held command's reply.
 const MAX_HOLD: Nanos = Nanos::SECOND;
 
-/// The hold from which a client waits, after its last commands have built `reply_bytes`.
-pub(super) fn held_from(reply_bytes: usize) -> Hold {
-    if reply_bytes >= LONG_REPLY_BYTES { Hold::LongReplies } else { Hold::All }
+/// The hold from which the command `spec` waits, after the last ones of its client have built `reply_bytes`.
+#[inline]
+pub(super) fn held_from(spec: &CommandSpec, reply_bytes: usize) -> Hold {
+    match reply_bytes {
+        LONG_REPLY_BYTES.. => Hold::LongReplies,
+        _ if spec.flags.has(Flags::POPS) => Hold::Pops,
+        _ => Hold::All,
+    }
 }
 
 /// The clients of other shards whose commands wait in this shard's [`LockQueue`] for the budget.

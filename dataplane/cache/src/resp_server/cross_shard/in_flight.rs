@@ -23,12 +23,13 @@ use store::lock_table::{LockRequest, OpId};
 use store::stats::ShardStats;
 
 use super::groups::GroupMessage;
-use super::held_clients::HeldClients;
+use super::held_clients::{HeldClients, held_from};
 use super::lock_queue::{LockQueue, RemoteConn, WaitingCommand};
 use super::long_scripts::OwnScripts;
 use super::outgoing::Outgoing;
 use crate::resp_server;
 use crate::resp_server::blocking::blocked_across::WaitAcross;
+use crate::resp_server::budget_hold::Hold;
 use crate::resp_server::replica::queue::ReadQueues;
 use crate::shard::links::Mesh;
 use crate::shard::message::{CommandBatch, Message};
@@ -343,10 +344,10 @@ impl RemoteBatch {
         })
     }
 
-    /// Size of the replies that the client of `request` has got right before it.
+    /// The hold from which `request` waits, given the replies that its client has got right before it.
     #[inline]
-    pub(super) fn earlier_reply_bytes(&self, request: usize) -> usize {
-        self.run_of(request).bytes
+    pub(super) fn held_from(&self, request: usize) -> Hold {
+        held_from(self.batch.headers[request].spec, self.run_of(request).bytes)
     }
 
     /// Counts the reply to `request` against `maxmemory-clients`.
@@ -413,6 +414,10 @@ pub(in crate::resp_server) struct InFlight {
 impl InFlight {
     pub(in crate::resp_server) fn is_empty(self) -> bool {
         self.count == 0
+    }
+
+    pub(in crate::resp_server) fn count(self) -> usize {
+        self.count as usize
     }
 
     /// Whether a command may be sent to the shard `home` now, without breaking the connection's

@@ -1,7 +1,8 @@
 //! Limits how many requests of a pipeline join one group while `maxmemory-clients` is set.
 //!
 //! A group cannot pause once it runs. So a connection starts with single requests, which can be
-//! held, and its groups grow only while their replies stay short.
+//! held, and its groups grow only while their replies stay short. The same window limits the forwarded
+//! requests of a client that awaits a pop, since their home cannot tell whether it reads.
 
 #![forbid(unsafe_code)]
 
@@ -36,6 +37,23 @@ impl PipelineWindow {
         progress: Progress,
         limit: usize,
     ) -> usize {
+        self.resize(progress, limit);
+
+        self.was_full = wanted > self.size.into();
+        wanted.min(self.size.into())
+    }
+
+    /// Returns whether a request may follow `in_flight` forwarded ones.
+    pub(in crate::resp_server) fn admit_next(&mut self, in_flight: usize) -> bool {
+        let is_full = in_flight >= self.size.into();
+
+        self.was_full |= is_full;
+        !is_full
+    }
+
+    /// Adapts the window to the replies since the last call. All earlier requests must have theirs.
+    #[inline]
+    pub(in crate::resp_server) fn resize(&mut self, progress: Progress, limit: usize) {
         let commands = progress.commands.wrapping_sub(self.seen.commands) as usize;
         let reply_bytes = progress.reply_bytes.wrapping_sub(self.seen.reply_bytes) as usize;
 
@@ -45,11 +63,9 @@ impl PipelineWindow {
             let fitting = (limit / LIMIT_DIVISOR).max(LONG_REPLY_BYTES) / average.max(1);
 
             self.size = fitting.min(grown.into()) as u16;
+            self.was_full = false;
             self.seen = progress;
         }
-
-        self.was_full = wanted > self.size.into();
-        wanted.min(self.size.into())
     }
 }
 

@@ -133,8 +133,7 @@ impl RespServer {
         } = cross;
         let n = entry.first_span as usize;
         let has_budget = self.client_budget.is_enabled();
-        let hold =
-            has_budget.then(|| held_from(remote_batches[place as usize].earlier_reply_bytes(n)));
+        let hold = has_budget.then(|| remote_batches[place as usize].held_from(n));
         let RemoteBatch { from, batch, reply, .. } = &mut remote_batches[place as usize];
         let head = batch.headers[n];
         let blobs = if head.long { adopt_long_args(batch, n, &self.blobs) } else { Vec::new() };
@@ -171,21 +170,13 @@ impl RespServer {
                 held.hold(client, hold, lock_queue, cx.now.mono);
             }
 
-            let SlotUse { is_locked, is_busy, needs_all_slots } =
-                SlotUse::of(cx.shard, remote_session, (head.spec, &args), home, busy);
-            let waits = is_locked || needs_all_slots || lock_queue.has(client);
-            if needs_all_slots && !busy.is_empty() || waits && is_busy {
-                reply.error(busy_error(busy).as_bytes());
-                cx.shard.stats.refused_busy.add(1);
-                return batch.ends.push(ReplyEnd { end: reply.bytes.len(), late: false });
-            }
-            let may_refuse = bytes.len() >= room::STEP_BYTES && !head.protocol.is_memcached();
-            if waits && may_refuse && !has_room_for_copies(Some(head.spec), &args) {
-                reply.protocol = head.protocol;
-                cx.shard.refuse_for_memory(reply);
-                return batch.ends.push(ReplyEnd { end: reply.bytes.len(), late: false });
-            }
-            if waits {
+            let slots = SlotUse::of(cx.shard, remote_session, (head.spec, &args), home, busy);
+            let needs_all_slots = slots.needs_all_slots;
+            if slots.is_locked || needs_all_slots || lock_queue.has(client) {
+                if slots.refuse_wait(cx.shard, &head, &args, busy, reply) {
+                    return batch.ends.push(ReplyEnd { end: reply.bytes.len(), late: false });
+                }
+
                 let waiting = WaitingCommand::new(reply_to, remote_session, head.spec, &args);
                 let guard = batch.guard(n).cloned();
                 let waiting = WaitingCommand { needs_all_slots, guard, ..waiting };
@@ -221,11 +212,12 @@ impl RespServer {
             return self.wait_here(cx, client, reply_to, blocked, guard);
         }
 
+        let remote = &mut remote_batches[place as usize];
         if has_budget {
-            remote_batches[place as usize].charge_reply(cx.shard, n, reply_bytes);
+            remote.charge_reply(cx.shard, n, reply_bytes);
         }
         if let (Some(apart), Some(mesh)) = (apart, &mut cx.mesh) {
-            remote_batches[place as usize].send_apart(cx.shard, mesh, n, apart);
+            remote.send_apart(cx.shard, mesh, n, apart);
             self.stats.replies_apart.add(1);
         }
     }
@@ -365,7 +357,7 @@ impl RespServer {
             if is_charged && reply_bytes >= charge.bytes() + STEP_BYTES {
                 charge.resize(cx.shard, reply_bytes);
 
-                let hold = held_from(reply_bytes);
+                let hold = held_from(waiting.spec, reply_bytes);
                 if let Some(cross) = &mut self.cross
                     && cross.lock_queue.has_next(client)
                     && cross.held.must_hold(cx.shard, &cx.node[0].budget_holds, hold)
@@ -461,6 +453,31 @@ impl SlotUse {
         });
         learn_script(shard, spec, args); // its text decides which slots it needs
         Self { is_locked, is_busy, needs_all_slots: needs_whole_shard(shard, session, spec, args) }
+    }
+
+    /// Appends an error to `reply` if a command cannot wait for these slots, because a script is busy or
+    /// the node has no room for a copy of the request. Returns whether it did.
+    fn refuse_wait(
+        &self,
+        shard: &mut Shard,
+        head: &CommandHeader,
+        args: &Args<'_>,
+        busy: &[BusyScript],
+        reply: &mut Reply,
+    ) -> bool {
+        if self.is_busy || self.needs_all_slots && !busy.is_empty() {
+            reply.error(busy_error(busy).as_bytes());
+            shard.stats.refused_busy.add(1);
+            return true;
+        }
+
+        let may_refuse = args.inline_bytes() >= room::STEP_BYTES && !head.protocol.is_memcached();
+        let lacks_room = may_refuse && !has_room_for_copies(Some(head.spec), args);
+        if lacks_room {
+            reply.protocol = head.protocol;
+            shard.refuse_for_memory(reply);
+        }
+        lacks_room
     }
 }
 

@@ -75,12 +75,6 @@ pub(in crate::resp_server) struct Request<'a> {
 }
 
 impl Request<'_> {
-    /// Whether the command removes the elements that it returns, as LPOP, SPOP and ZMPOP do.
-    #[cold]
-    fn is_pop(&self) -> bool {
-        self.spec.is_some_and(|spec| spec.name.contains("pop"))
-    }
-
     fn queued(&self) -> QueuedRequest {
         QueuedRequest::new(self.spec, self.args.to_owned(), self.first)
     }
@@ -179,9 +173,9 @@ impl RespServer {
         if conn.postponed {
             return Routed::Queued;
         }
-        if self.client_budget.holds_pops(conn) && request.is_pop() {
+        if self.client_budget.must_read_first(conn) {
             // The next flush suspends the client, as above its output limit.
-            conn.stall.has_waiting_pop = true;
+            conn.pops.waits_for_reader = true;
             conn.send.enlist(conn.key, &mut self.dirty);
             return Routed::Queued;
         }
@@ -548,6 +542,10 @@ impl<D: Driver> RequestContext<'_, D> {
 
     /// Forwards a request to the shard that owns its key.
     fn send(&mut self, home: ShardId, spec: &'static CommandSpec, request: &Request<'_>) -> Routed {
+        if self.conn.session.awaits_pop && !self.fits_pipeline_window() {
+            return Routed::Queued;
+        }
+
         let is_replica_read = self.shard.replica.is_some()
             && command::home_of_read(
                 self.shard,
@@ -586,6 +584,14 @@ impl<D: Driver> RequestContext<'_, D> {
             self.gate_if_blocking(home, spec, request.args, reply_to.seq);
         }
         Routed::Remote
+    }
+
+    #[inline(never)]
+    fn fits_pipeline_window(&mut self) -> bool {
+        let configured = self.shard.settings.client_memory_limit();
+        let limit = self.handles[0].memory_pressure.client_limit(configured);
+
+        self.conn.admit_to_forward(limit as usize)
     }
 
     /// Suspends the connection's parsing after a blocking command, until the reply arrives.

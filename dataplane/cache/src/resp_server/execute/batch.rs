@@ -128,9 +128,21 @@ pub(in crate::resp_server) struct LastCommand {
     /// length, which is 0 before the first lookup.
     name: (u64, usize),
     spec: Option<&'static CommandSpec>,
+    /// Whether a command that may pop has been found since [`Self::forget_pops`]. Other batches are not
+    /// searched for pops.
+    pub(in crate::resp_server) may_have_pops: bool,
+}
+
+fn may_pop(spec: Option<&CommandSpec>) -> bool {
+    spec.is_some_and(|spec| spec.may_pop(usize::MAX))
 }
 
 impl LastCommand {
+    /// Starts a new batch, which may repeat the cached command without a lookup.
+    pub(in crate::resp_server) fn forget_pops(&mut self) {
+        self.may_have_pops = may_pop(self.spec);
+    }
+
     /// Looks up the command whose name is the span `name` of `bytes`.
     #[inline(always)]
     pub(in crate::resp_server) fn find(
@@ -154,6 +166,8 @@ impl LastCommand {
     #[inline(never)]
     fn look_up(&mut self, name: &[u8], short: u64) -> Option<&'static CommandSpec> {
         let spec = lookup(name);
+        self.may_have_pops |= may_pop(spec);
+
         if spec.is_some() && short != 0 {
             self.name = (short, name.len());
             self.spec = spec;

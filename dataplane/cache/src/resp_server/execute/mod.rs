@@ -66,6 +66,9 @@ impl RespServer {
         if cx.needs_read_sets() {
             self.record_reads(cx, &batch);
         }
+        if self.client_budget.is_enabled() && batch.last_command.may_have_pops {
+            self.note_pops(cx, &mut batch);
+        }
         let mut queue = std::mem::take(&mut batch.entries);
         if queue.len() > 1 {
             self.execute_chunks(cx, &batch, &mut queue);

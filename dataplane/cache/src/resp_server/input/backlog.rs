@@ -133,6 +133,11 @@ impl RespServer {
     ) {
         let hard_limit = self.output_limit(cx, key).hard;
         let Some(conn) = self.conns.get(key) else { return };
+        if conn.sends_instead_of_reading() {
+            conn.pops.keeps_sending = true;
+            return self.caught_up(cx, key);
+        }
+
         let (is_blocked, buffered) = (conn.is_blocked_on_key(), conn.input.buffered());
         let mut max_bytes = cx.shard.settings.client_query_buffer_limit;
         if hard_limit > 0 && !is_blocked {

@@ -33,8 +33,6 @@ pub(super) struct OutputStall {
     pub(super) is_stalled: bool,
     /// When the client exceeded its output limit, or last sent a substantial part of its pipeline.
     pub(super) last_progress: Nanos,
-    /// Whether a pop waits until all replies are sent. The client's soft limit is then zero.
-    pub(super) has_waiting_pop: bool,
 }
 
 #[inline]
@@ -182,7 +180,7 @@ impl RespServer {
         })
     }
 
-    /// Whether a client is suspended only for a waiting pop, and is within its soft output limit.
+    /// Whether a client is suspended only because it awaits a pop, and is within its soft output limit.
     pub(super) fn waits_only_to_pop<D: Driver>(&self, cx: &Context<'_, D>, key: ConnKey) -> bool {
         let soft = soft_limit(self.output_limit(cx, key), self.pending_output);
 
@@ -190,7 +188,7 @@ impl RespServer {
             // A stalled client whose input is paused may be blocked in a write, and never read.
             let is_deadlocked = conn.stall.is_stalled && conn.paused;
 
-            conn.stall.has_waiting_pop && conn.pending_output() <= soft && !is_deadlocked
+            conn.pops.waits_for_reader && conn.pending_output() <= soft && !is_deadlocked
         })
     }
 
@@ -201,7 +199,7 @@ impl RespServer {
         let Some(conn) = self.conns.get(key) else { return };
         let pending = conn.pending_output();
         conn.send.account(pending, &mut self.pending_output);
-        self.client_budget.update(conn);
+        self.client_budget.update_after_output(conn);
 
         // This must hold whenever `limit_output` would pause or close an open connection.
         let exceeds_limit = || {
@@ -209,7 +207,7 @@ impl RespServer {
             pending > soft_limit(limit, self.pending_output)
                 || limit.hard != 0 && pending > limit.hard as usize
         };
-        let is_suspended = conn.over_output_limit || conn.stall.has_waiting_pop;
+        let is_suspended = conn.over_output_limit || conn.pops.waits_for_reader;
         if is_suspended || conn.closing.is_some() || pending > 0 && exceeds_limit() {
             self.limit_output(cx, key, pending);
         }
@@ -233,23 +231,23 @@ impl RespServer {
             return self.close_for_limit(cx, key, Reason::Output);
         }
 
-        let has_waiting_pop = conn.stall.has_waiting_pop;
-        let soft = if has_waiting_pop { 0 } else { soft };
+        let waits_for_reader = conn.pops.waits_for_reader;
+        let soft = if waits_for_reader { 0 } else { soft };
         if !conn.over_output_limit && pending > soft {
             conn.over_output_limit = true;
             conn.stall.last_progress = cx.now.mono;
             self.pause(cx, key);
             self.watch_output(cx, key);
-        } else if (conn.over_output_limit || has_waiting_pop) && pending <= soft / 2 {
+        } else if (conn.over_output_limit || waits_for_reader) && pending <= soft / 2 {
             self.caught_up(cx, key);
         }
     }
 
     /// Resumes a client whose pending output has fallen to half of the soft limit.
-    fn caught_up<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+    pub(super) fn caught_up<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let Some(conn) = self.conns.get(key) else { return };
         (conn.over_output_limit, conn.stall.is_stalled) = (false, false);
-        conn.stall.has_waiting_pop = false;
+        conn.pops.waits_for_reader = false;
         if let Some(timer) = conn.timer.take() {
             self.wheel.cancel(timer);
         }
