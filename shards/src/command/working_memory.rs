@@ -303,6 +303,15 @@ impl Reply {
         })
     }
 
+    /// Whether the node can keep this result of a script until its client has read it. A small script runs
+    /// without room, but the results of many add up. Only one that has written must not fail.
+    #[inline]
+    pub(crate) fn may_keep_result(&self) -> bool {
+        self.bytes.len() < MIN_ASKING_REPLY_BYTES
+            || self.recipient == Recipient::WritingScript
+            || !room::with_reserve(room::is_exhausted)
+    }
+
     /// Like [`Self::flatten`], for a script. The reply becomes an error if the copy does not fit.
     #[inline]
     pub(crate) fn flatten_if_room(&mut self) {

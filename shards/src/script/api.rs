@@ -637,7 +637,8 @@ pub(super) unsafe extern "C-unwind" fn run(lua: *mut lua_State) -> c_int {
         } else {
             write_top(lua)
         }
-        if (*current()).reply.end_guard(Guard::Off).is_ok() {
+        if (*current()).reply.end_guard(Guard::Off).is_ok() && (*current()).reply.may_keep_result()
+        {
             return 0;
         }
 

@@ -139,6 +139,20 @@ fn a_pop_is_a_call_whose_reply_may_be_the_only_copy_of_its_data() {
 }
 
 #[test]
+fn without_the_reserve_only_a_script_that_has_written_keeps_a_long_result() {
+    let mut client = Client::new(Settings::default());
+    let mut run = |command: &str, len: usize| {
+        let script = eval(&format!("redis.call('{command}', KEYS[1]) return ('x'):rep({len})"));
+
+        with_source(|| room_of(UNIT), || client.run_line(&script))
+    };
+
+    assert!(run("del", 10_000).starts_with("$10000"));
+    assert!(run("get", 1_000).starts_with("$1000"));
+    assert!(run("get", 10_000).starts_with("-ERR not enough memory"));
+}
+
+#[test]
 fn a_result_that_repeats_one_string_does_not_fit() {
     let script = "local t = {('x'):rep(1e6)} for i = 2, 99 do t[i] = t[1] end
                   redis.call('del', 'k') return t";
