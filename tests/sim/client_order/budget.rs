@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 
+use shards::room::{Room, with_source};
 use shards::settings::{ClientMemory, Settings};
 use shards::time::Nanos;
 
@@ -333,7 +334,7 @@ fn pops_wait_for_a_consumer_that_reads_late() {
         (10_000, "RPUSH queue", &["LPOP queue"]),
         (10_000, "RPUSH #", &["EVAL return(redis.call('LPOP',KEYS[1])) 1 #"]),
         (10_000, "RPUSH queue", &["MULTI", "LPOP queue", "EXEC"]),
-        (10_000, "SET #", &["SET # new GET"]),
+        (10_000, "SET #", &["GETSET # new"]),
         (70_000, "SET #", &["GETDEL #"]),
     ];
 
@@ -398,5 +399,70 @@ fn a_long_pipeline_of_writes_behind_a_pop_runs_before_its_client_reads() {
 
         assert_eq!(scene.call(&admin, "LLEN done"), format!(":{WRITES}"));
         assert_eq!(scene.receive(&client, WRITES + 1).len(), WRITES + 1);
+    });
+}
+
+#[test]
+fn a_long_pipeline_of_pops_waits_for_its_reader() {
+    const ELEMENTS: usize = 60;
+    const POPS: usize = 3_200;
+
+    with_placement(Placement::OneShard, 0..1, |scene| {
+        let [admin, consumer, _] = scene.connect_to_each_shard();
+        scene.pipeline(&admin, &vec![format!("RPUSH queue {}", "v".repeat(10_000)); ELEMENTS]);
+        limit_clients(scene, &admin);
+
+        // The waiting requests have more than half the size of the replies.
+        scene.send(&consumer, &vec!["LPOP queue"; POPS]);
+        pause(scene, 6_000);
+        assert_eq!(evicted_clients(scene, &admin), "0");
+
+        let replies = scene.receive(&consumer, POPS);
+        assert_eq!(replies.iter().filter(|reply| reply.len() >= 10_000).count(), ELEMENTS);
+    });
+}
+
+#[test]
+fn writes_behind_a_pop_run_if_their_input_has_no_room_to_wait() {
+    const WRITES: usize = 400;
+    let no_room =
+        || Some(Room { free: 0, unit: 2 << 20, has_mostly_keys: true, kept_for_copies: 0 });
+
+    with_placement(Placement::OneShard, 0..1, |scene| {
+        let [admin, client, _] = scene.connect_to_each_shard();
+        scene.call(&admin, &format!("RPUSH queue {}", "v".repeat(BUDGET_BYTES * 5 / 8)));
+        scene.call(&admin, "SET marker v");
+        limit_clients(scene, &admin);
+
+        scene.send(&client, &["LPOP queue", "PING"]);
+        pause(scene, 100);
+        scene.send(&client, &vec!["DEL marker"; WRITES]);
+        pause(scene, 1_000);
+        assert_eq!(scene.call(&admin, "EXISTS marker"), ":1");
+
+        with_source(no_room, || pause(scene, 1_000));
+        assert_eq!(scene.call(&admin, "EXISTS marker"), ":0");
+        assert_eq!(scene.receive(&client, WRITES + 2).len(), WRITES + 2);
+    });
+}
+
+#[test]
+fn set_with_get_waits_from_half_of_the_budget() {
+    const KEYS: usize = 50;
+
+    with_placement(Placement::OneShard, 0..1, |scene| {
+        let [admin, client, _] = scene.connect_to_each_shard();
+        for key in 0..KEYS {
+            scene.call(&admin, &format!("SET {key} {}", "v".repeat(10_000)));
+        }
+        limit_clients(scene, &admin);
+
+        for key in 0..KEYS {
+            scene.send(&client, &[format!("SET {key} new GET")]);
+            pause(scene, 100);
+        }
+        pause(scene, 6_000);
+
+        assert!(scene.receive(&client, KEYS).iter().all(|reply| reply.len() >= 10_000));
     });
 }

@@ -61,7 +61,8 @@ impl Relay {
     }
 }
 
-/// The clients to close, with their backlogs: the fewest that free `wanted` bytes, as far as they are slow.
+/// The clients to close, with their backlogs: the fewest that free `wanted` bytes. A backlog below
+/// [`MIN_BACKLOG_BYTES`] never closes its client.
 fn largest_backlogs(mut backlogs: Vec<(ConnKey, usize)>, wanted: usize) -> Vec<(ConnKey, usize)> {
     backlogs.sort_by_key(|(_, bytes)| Reverse(*bytes));
 

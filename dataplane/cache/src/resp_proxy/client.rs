@@ -5,6 +5,7 @@ use driver::conn::Keyed;
 use driver::{ConnKey, Driver};
 use replication::millis;
 use shards::ids::ClientId;
+use shards::room;
 use shards::time::Nanos;
 
 use super::drain::ClientDrain;
@@ -18,12 +19,13 @@ use super::round::{LinkKind, RETRY_INTERVAL, Round, RoundError};
 use super::routes::{Node, Routes};
 use super::session::Session;
 use crate::relay::send_buffer::SendBuffer;
-use crate::resp_server::ClientBudget;
+use crate::resp_server::{ClientBudget, ProxiedMemory};
 use crate::shard::Context;
 
 /// Size of a client's unsent replies above which the Redis proxy stops running its commands.
 const MAX_OUTPUT_BYTES: usize = 8 << 20;
-/// Like [`MAX_OUTPUT_BYTES`], for a client that awaits a pop. Closing it would lose the popped data.
+/// Like [`MAX_OUTPUT_BYTES`], for a client that awaits a pop while memory is tight. Closing it would lose
+/// the popped data.
 const MAX_POPPED_OUTPUT_BYTES: usize = 64 << 10;
 /// Size of a client's buffered requests above which the Redis proxy pauses reading from it.
 const MAX_INPUT_BYTES: usize = 256 << 10;
@@ -130,19 +132,25 @@ impl Client {
     pub(super) fn report_memory(&self, budget: &mut ClientBudget) {
         let output = self.output.len();
         let bytes = self.input.len() + self.round.memory() + output + self.session.memory();
-        let holds_pops = self.round.awaits_pop && output + self.round.reply_bytes() >= bytes / 2;
+        let has_popped_data =
+            self.round.awaits_pop && output + self.round.reply_bytes() >= bytes / 2;
 
         let topics = &self.session.subscriptions.topics;
-        budget.update_proxied(self.key, bytes, output, topics, holds_pops);
+        budget.update_proxied(self.key, ProxiedMemory { bytes, output, has_popped_data }, topics);
     }
 
     /// Whether the client's commands wait until it has read some replies.
     #[inline]
-    fn must_read_first(&self) -> bool {
+    fn must_read_first(&self, budget: &ClientBudget) -> bool {
         // A client with more input may be sending its whole pipeline before it reads.
-        let may_wait_early = self.round.awaits_pop && self.input.len() <= MAX_INPUT_BYTES;
+        let waits_early = || {
+            self.round.awaits_pop
+                && self.input.len() <= MAX_INPUT_BYTES
+                && (budget.is_tight() || room::is_short())
+        };
 
-        self.output.len() > if may_wait_early { MAX_POPPED_OUTPUT_BYTES } else { MAX_OUTPUT_BYTES }
+        let output = self.output.len();
+        output > MAX_POPPED_OUTPUT_BYTES && (output > MAX_OUTPUT_BYTES || waits_early())
     }
 
     /// Runs a client of the Redis proxy: replies to its completed commands, forwards further ones
@@ -152,6 +160,7 @@ impl Client {
         cx: &mut Context<'_, D>,
         links: &mut Links,
         routes: &Routes,
+        budget: &ClientBudget,
     ) -> Result<NextWake, CloseReason> {
         if self.session.subscriptions.has_lost_messages {
             return Err(CloseReason::LostMessages);
@@ -161,7 +170,7 @@ impl Client {
             self.round.awaits_pop = false;
         }
 
-        let has_more = self.run_rounds(cx, links, routes)?;
+        let has_more = self.run_rounds(cx, links, routes, budget)?;
         self.output.flush(cx.driver, self.key);
         self.limit_input(cx)?;
         self.limit_output(cx)?;
@@ -176,7 +185,7 @@ impl Client {
         }
         let deadlines = [self.retry_at, self.stall.map(|(at, _)| at)];
         Ok(match deadlines.into_iter().flatten().min() {
-            _ if has_more && !self.must_read_first() => NextWake::Turn,
+            _ if has_more && !self.must_read_first(budget) => NextWake::Turn,
             Some(at) => NextWake::At(at),
             None => NextWake::Event,
         })
@@ -189,6 +198,7 @@ impl Client {
         cx: &mut Context<'_, D>,
         links: &mut Links,
         routes: &Routes,
+        budget: &ClientBudget,
     ) -> Result<bool, RoundError> {
         let (now, mut has_planned) = (cx.now.mono, false);
         while !self.round.is_waiting() {
@@ -213,7 +223,7 @@ impl Client {
             if self.retry_at.is_some() || self.round.is_empty() && self.session.is_closing {
                 return Ok(false);
             }
-            if self.must_read_first() {
+            if self.must_read_first(budget) {
                 return Ok(true);
             }
             if !self.round.is_empty() {

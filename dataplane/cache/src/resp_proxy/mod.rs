@@ -257,7 +257,7 @@ impl RespProxy {
         }
         let count = self.requesters.runnable.len();
         for index in 0..count {
-            self.advance(cx, self.requesters.runnable[index], &routes);
+            self.advance(cx, self.requesters.runnable[index], &routes, budget);
         }
         self.report_memory(budget, count);
         self.requesters.runnable.drain(..count);
@@ -284,10 +284,16 @@ impl RespProxy {
         }
     }
 
-    fn advance<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey, routes: &Routes) {
+    fn advance<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        routes: &Routes,
+        budget: &ClientBudget,
+    ) {
         let Some(client) = self.requesters.clients.get(key) else { return };
         client.is_runnable = false;
-        match client.advance(cx, &mut self.links, routes) {
+        match client.advance(cx, &mut self.links, routes, budget) {
             Ok(NextWake::Turn) => client.wake(&mut self.requesters.runnable),
             Ok(NextWake::At(at)) if client.timer.is_none_or(|pending| at < pending) => {
                 client.timer = Some(at);

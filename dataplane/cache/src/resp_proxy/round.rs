@@ -122,7 +122,7 @@ impl Dispatch {
     /// Returns `reply` if the node has room for it, and otherwise an error. A write has taken effect, so it
     /// may use more of the reserve, and never gets `-OOM`.
     #[inline]
-    fn fitting_reply<'a>(&self, reply: &'a [u8]) -> &'a [u8] {
+    fn fitting_reply<'a>(&self, reply: &'a [u8], wave: &mut Wave) -> &'a [u8] {
         // INFO and SCAN must work without room.
         let is_exempt = || {
             self.is_repeatable
@@ -134,7 +134,7 @@ impl Dispatch {
             reply
         } else if self.is_repeatable {
             NO_ROOM
-        } else if has_room_to_complete(reply.len()) {
+        } else if wave.has_room_to_complete(reply.len()) {
             reply
         } else {
             REPLY_DROPPED
@@ -220,6 +220,10 @@ struct Wave {
     writes_end: usize,
     pops: usize,
     reply_bytes: usize,
+    /// The part of `reply_bytes` that pops have returned.
+    pop_bytes: usize,
+    /// Whether reclaiming memory has not made room for a reply. It is too slow to repeat for each.
+    has_reclaimed_in_vain: bool,
     is_denied: bool,
     /// Whether a primary has redirected a command that may have blocked.
     has_redirected_blocking: bool,
@@ -228,6 +232,22 @@ struct Wave {
     has_dropped_reply: bool,
     /// Whether the oldest open request has got its reply, which ends a series of failures.
     has_progress: bool,
+}
+
+impl Wave {
+    /// Whether the reply of a write, which has `len` bytes, leaves the node its last unit of memory.
+    fn has_room_to_complete(&mut self, len: usize) -> bool {
+        if room::has(Need::Completion, len) {
+            return true;
+        }
+        if self.has_reclaimed_in_vain {
+            return false;
+        }
+
+        room::reclaim();
+        self.has_reclaimed_in_vain = !room::has(Need::Completion, len);
+        !self.has_reclaimed_in_vain
+    }
 }
 
 #[derive(Debug)]
@@ -374,7 +394,7 @@ impl Round {
                 if self.wave.pops == self.pop_window {
                     return;
                 }
-                if self.wave.pops == 0 && room::is_exhausted() {
+                if self.wave.pops == 0 && room::with_reserve(room::is_exhausted) {
                     request.state = store(&mut self.replies, POP_REFUSED);
                     continue;
                 }
@@ -432,7 +452,10 @@ impl Round {
                 RequestState::Unsent
             }
             Ok(reply) => {
-                let reply = dispatch.fitting_reply(reply);
+                if dispatch.is_pop {
+                    self.wave.pop_bytes += reply.len();
+                }
+                let reply = dispatch.fitting_reply(reply, &mut self.wave);
 
                 self.wave.has_progress |= index == self.first_open;
                 self.store(reply)
@@ -501,7 +524,7 @@ impl Round {
         }
 
         if wave.pops > 0 {
-            let fitting = wave.pops * POP_WAVE_BYTES / wave.reply_bytes.max(1);
+            let fitting = wave.pops * POP_WAVE_BYTES / wave.pop_bytes.max(1);
             let grown = self.pop_window.max(POP_WINDOW_GROWTH * wave.pops);
             self.pop_window = fitting.min(grown).clamp(1, MAX_WINDOW);
         }
@@ -601,14 +624,6 @@ fn has_room_for_reply(len: usize) -> bool {
         room::has(Need::Work, 2 * len)
     } else {
         room::with_reserve(|| room::take(2 * len))
-    }
-}
-
-/// Whether the reply of a write, which has `len` bytes, leaves the node its last unit of memory.
-fn has_room_to_complete(len: usize) -> bool {
-    room::has(Need::Completion, len) || {
-        room::reclaim();
-        room::has(Need::Completion, len)
     }
 }
 

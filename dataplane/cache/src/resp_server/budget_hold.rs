@@ -34,7 +34,8 @@ pub(super) enum Hold {
     Publishers,
     /// The commands of clients with long unread replies.
     LongReplies,
-    /// The commands of clients that await a pop.
+    /// The commands of clients that await a pop, except on shared links. A home does not know the
+    /// client, so it holds the commands with `Flags::POPS`.
     Pops,
     All,
 }
@@ -131,9 +132,9 @@ impl BudgetHold {
 }
 
 /// The lowest level that holds all commands of a client.
-fn held_from(conn: &Conn) -> Hold {
+pub(super) fn held_from(conn: &Conn) -> Hold {
     match conn.pending_output() {
-        ..LONG_REPLY_BYTES if conn.session.awaits_pop => Hold::Pops,
+        ..LONG_REPLY_BYTES if conn.is_consumer() => Hold::Pops,
         ..LONG_REPLY_BYTES => Hold::All,
         _ if conn.session.is_subscriber() => Hold::Publishers,
         _ => Hold::LongReplies,

@@ -68,7 +68,7 @@ pub(crate) use blocking::blocked::WaitEnd;
 pub(crate) use blocking::guard::GuardObserver;
 pub(crate) use blocking::reservations::ReservationProgress;
 pub(crate) use budget_hold::NodeHolds;
-pub(crate) use client_budget::{ClientBudget, PublishedUsage};
+pub(crate) use client_budget::{ClientBudget, ProxiedMemory, PublishedUsage};
 use client_table::ClientTable;
 use cross_shard::groups::GroupMessage;
 use cross_shard::in_flight::CrossShard;

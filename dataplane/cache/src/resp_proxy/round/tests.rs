@@ -153,11 +153,25 @@ fn the_window_of_pops_grows_only_while_their_replies_are_short() {
 }
 
 #[test]
-fn a_pop_without_room_is_not_sent() {
+fn long_reads_do_not_shrink_the_window_of_pops() {
+    let value = vec![b'+'; 200_000];
+    let mut round = round_of(&[(1, false), (1, true)]);
+    round.requests[0].dispatch.is_pop = true;
+
+    wave(&mut round, Nanos(0), |index| Ok([OK, &value][index]));
+    assert_eq!(round.pop_window, POP_WINDOW_GROWTH);
+}
+
+#[test]
+fn a_pop_is_refused_only_without_the_reserve() {
+    let mut round = round_of_pops(1);
+    assert!(with_source(room_of::<3>, room::is_exhausted));
+    assert_eq!(with_source(room_of::<3>, || wave(&mut round, Nanos(0), |_| Ok(OK))).1, [OK]);
+
     let mut round = round_of_pops(2);
     round.requests[1].dispatch.is_pop = false;
 
-    let (sent, replies) = with_source(room_of::<3>, || wave(&mut round, Nanos(0), |_| Ok(OK)));
+    let (sent, replies) = with_source(room_of::<2>, || wave(&mut round, Nanos(0), |_| Ok(OK)));
     assert_eq!(sent, [1]);
     assert_eq!(replies, [POP_REFUSED, OK]);
 }

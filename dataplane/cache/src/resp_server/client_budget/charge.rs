@@ -19,7 +19,7 @@ pub(super) struct Charge {
     pub(super) is_evictable: bool,
     pub(super) is_subscriber: bool,
     /// Whether the client awaits a pop, and mostly holds replies. A subscriber never does.
-    pub(super) holds_pops: bool,
+    pub(super) has_popped_data: bool,
 }
 
 impl Charge {
@@ -35,8 +35,9 @@ impl Charge {
         let bytes = input + conn.session.memory() + output;
 
         let charge = Self::new(conn, bytes, conn.pending_large_values());
-        let holds_pops = conn.session.awaits_pop && output >= bytes / 2 && !charge.is_subscriber;
-        Self { holds_pops, ..charge }
+        let has_popped_data =
+            conn.session.awaits_pop && output >= bytes / 2 && !charge.is_subscriber;
+        Self { has_popped_data, ..charge }
     }
 
     pub(super) fn new(conn: &Conn, bytes: usize, referenced: usize) -> Self {
@@ -45,11 +46,11 @@ impl Charge {
 
         let is_evictable = !is_exempt && bytes >= MIN_EVICTED_BYTES;
         let is_subscriber = conn.session.is_subscriber();
-        Self { bytes, referenced, is_evictable, is_subscriber, holds_pops: false }
+        Self { bytes, referenced, is_evictable, is_subscriber, has_popped_data: false }
     }
 
     pub(super) fn popped_bytes(self) -> usize {
-        if self.holds_pops { self.bytes } else { 0 }
+        if self.has_popped_data { self.bytes } else { 0 }
     }
 
     pub(super) fn subscriber_bytes(self) -> usize {

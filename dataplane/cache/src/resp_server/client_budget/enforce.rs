@@ -9,10 +9,9 @@ use shards::room::{self, Need};
 use shards::time::Nanos;
 
 use super::node_usage::OtherShards;
-use super::{ClientBudget, LONG_REPLY_BYTES, MAX_PUBLISHER_WAIT, MIN_EVICTED_BYTES};
+use super::{ClientBudget, MAX_PUBLISHER_WAIT, MIN_EVICTED_BYTES};
 use crate::resp_server::RespServer;
 use crate::resp_server::budget_hold::Hold;
-use crate::resp_server::conn::Conn;
 use crate::resp_server::cross_shard::in_flight::CrossShard;
 use crate::shard::Context;
 
@@ -117,11 +116,7 @@ impl RespServer {
             return;
         }
 
-        let has_long_replies = |conn: &&Conn| {
-            conn.reply.bytes.len() >= LONG_REPLY_BYTES
-                || conn.pops.takes_strings && !conn.reply.blobs.is_empty()
-        };
-        match self.conns.peek(key).filter(has_long_replies) {
+        match self.conns.peek(key).filter(|conn| conn.has_long_replies()) {
             Some(conn) => {
                 self.client_budget.update(conn);
                 if self.client_budget.must_read_first(conn) {

@@ -56,26 +56,21 @@ impl RespServer {
         hold: Hold,
     ) {
         let now = cx.now.mono;
-        let mut largest_spared = 0;
+        let node_hold = hold.max(cx.node[0].budget_holds.strictest());
 
         for (key, bytes) in candidates {
-            self.client_budget.largest = bytes.max(largest_spared);
+            self.client_budget.largest = bytes;
             if !self.client_budget.must_evict(OtherShards::read(cx)) {
                 return;
             }
 
-            let holds_pops = self.client_budget.charge_of(key).holds_pops;
-            if holds_pops && self.client_budget.spares_pops(now) {
-                if self.client_budget.has_mostly_pops() {
-                    return;
-                }
-                largest_spared = self.client_budget.largest;
-                continue;
-            }
-            if self.may_still_read(cx, key, bytes, hold) {
+            let has_popped_data = self.client_budget.charge_of(key).has_popped_data;
+            if has_popped_data && self.client_budget.spares_pops(node_hold, now)
+                || self.may_still_read(cx, key, bytes, hold)
+            {
                 return;
             }
-            if holds_pops {
+            if has_popped_data {
                 self.client_budget.spares_pops_from = now.after(POP_READ_TIME);
             }
 
@@ -95,7 +90,7 @@ impl RespServer {
             self.client_budget.unstored = unstored_bytes(cx);
         }
 
-        self.client_budget.largest = largest_spared;
+        self.client_budget.largest = 0;
     }
 
     /// Whether the clients exceed `maxmemory-clients`. Otherwise only the node's memory is short.

@@ -31,6 +31,7 @@ use charge::{Charge, REFERENCE_BYTES};
 use node_usage::OtherShards;
 pub(crate) use node_usage::PublishedUsage;
 pub(super) use pops::PopState;
+pub(crate) use proxied::ProxiedMemory;
 use proxied::{ProxiedClient, ProxiedClients};
 
 /// Smaller clients are never closed. They only have an ordinary request or reply under way.
@@ -56,6 +57,9 @@ struct Excess {
     /// The node's usage at the start.
     first_usage: usize,
     has_grown: bool,
+    /// Whether the node has been without its reserve even after reclaiming memory, which is too slow to
+    /// repeat at each check.
+    has_used_reserve: bool,
     checked_at: Nanos,
 }
 
@@ -122,7 +126,8 @@ impl ClientBudget {
         self.charge(conn.key, Charge::new(conn, bytes, referenced));
     }
 
-    /// The length of a client's reply buffer at which it must be charged before its next command.
+    /// The length of a client's reply buffer from which it must be charged before its next command, if it
+    /// [has long replies](Conn::has_long_replies).
     #[inline]
     pub(super) fn next_charge(&self, conn: &Conn) -> usize {
         if !self.is_enabled() {
@@ -133,7 +138,7 @@ impl ClientBudget {
     }
 
     /// Whether the shard's clients have half of its share.
-    pub(super) fn is_tight(&self) -> bool {
+    pub(crate) fn is_tight(&self) -> bool {
         self.is_enabled() && self.total > self.share / 2
     }
 
@@ -298,17 +303,22 @@ impl ClientBudget {
         }
 
         let usage = self.usage(others);
-        let new = Excess { since: now, first_usage: usage, has_grown: false, checked_at: now };
+        let new = Excess {
+            since: now,
+            first_usage: usage,
+            has_grown: false,
+            has_used_reserve: false,
+            checked_at: now,
+        };
         let excess = self.excess.get_or_insert(new);
         excess.has_grown = usage > excess.first_usage.max(self.limit) + self.limit / GROWTH_DIVISOR;
 
-        // Clients that have next to nothing are not held.
-        let negligible = self.share / GROWTH_DIVISOR;
-        if self.total - self.subscribed <= negligible {
-            Hold::Publishers
+        let unsubscribed = self.total - self.subscribed;
+        if unsubscribed <= self.share / GROWTH_DIVISOR {
+            Hold::Publishers // holding the other clients would free next to nothing
         } else if !excess.has_grown {
             Hold::LongReplies
-        } else if self.total - self.subscribed - self.popped <= negligible {
+        } else if unsubscribed - self.popped <= self.total / GROWTH_DIVISOR {
             Hold::Pops
         } else {
             Hold::All

@@ -13,33 +13,61 @@ use shards::command::Group;
 use shards::room;
 use shards::time::Nanos;
 
-use super::{ClientBudget, LONG_REPLY_BYTES};
+use super::{ClientBudget, LONG_REPLY_BYTES, MIN_EVICTED_BYTES};
 use crate::resp_server::RespServer;
+use crate::resp_server::budget_hold::Hold;
 use crate::resp_server::conn::Conn;
+use crate::resp_server::cross_shard::route::Request;
 use crate::resp_server::execute::batch::{Batch, BatchEntry, Source};
 use crate::shard::Context;
 
 /// How long clients may take to read popped data while the node is above the budget.
 pub(super) const POP_READ_TIME: Nanos = millis(5_000);
 
+/// Waiting requests below this size never let the pops of their client run.
+const MIN_FLOOD_BYTES: usize = 256 << 10;
+
+/// The commands that run although their client awaits a pop and does not read. Such a client may be sending
+/// its whole pipeline first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Exemption {
+    #[default]
+    None,
+    AllButPops,
+    All,
+}
+
 /// The flow control of a client that awaits a pop.
 #[derive(Debug, Default)]
 pub(in crate::resp_server) struct PopState {
     /// Whether the client's commands wait until all replies are sent. Its soft limit is then zero.
     pub(in crate::resp_server) waits_for_reader: bool,
-    /// Whether the client sends a long pipeline before it reads, so that it must not wait.
-    pub(in crate::resp_server) keeps_sending: bool,
+    exemption: Exemption,
     /// Whether a pop takes a string. A reply only refers to a large one, so its buffer hardly grows.
     pub(super) takes_strings: bool,
 }
 
+impl PopState {
+    /// Whether a request runs although its client [must read first](ClientBudget::must_read_first).
+    pub(in crate::resp_server) fn exempts(&self, request: &Request<'_>) -> bool {
+        self.exemption == Exemption::AllButPops
+            && !request.spec.is_some_and(|spec| spec.is_pop(&request.args))
+    }
+}
+
 impl Conn {
-    /// Whether the client reads nothing, and its waiting requests approach the size of its replies.
-    /// Waiting longer would cost more memory than running them.
-    pub(in crate::resp_server) fn sends_instead_of_reading(&self) -> bool {
-        self.pops.waits_for_reader
-            && self.stall.is_stalled
-            && self.input.buffered() > self.pending_output() / 2
+    /// Whether the connection awaits a pop, and carries only one client. A shared link never waits for
+    /// its pops, since the commands of all other clients would wait behind them.
+    #[inline]
+    pub(in crate::resp_server) fn is_consumer(&self) -> bool {
+        self.session.awaits_pop && self.session.link.is_none()
+    }
+
+    /// Whether the reply buffer must be charged before the end of the event loop iteration.
+    #[inline]
+    pub(in crate::resp_server) fn has_long_replies(&self) -> bool {
+        self.reply.bytes.len() >= LONG_REPLY_BYTES
+            || self.pops.takes_strings && !self.reply.blobs.is_empty()
     }
 
     fn end_pops_if_answered(&mut self) {
@@ -50,7 +78,7 @@ impl Conn {
 
         if is_answered {
             self.session.awaits_pop = false;
-            self.pops.keeps_sending = false;
+            self.pops.exemption = Exemption::None;
             self.pops.takes_strings = false;
         }
     }
@@ -60,7 +88,7 @@ impl ClientBudget {
     /// Like [`Self::update`], after a flush or a completed send.
     #[inline]
     pub(in crate::resp_server) fn update_after_output(&mut self, conn: &mut Conn) {
-        if self.is_enabled() && conn.session.awaits_pop {
+        if conn.session.awaits_pop {
             conn.end_pops_if_answered();
         }
         self.update(conn);
@@ -69,23 +97,57 @@ impl ClientBudget {
     /// Whether the commands of a client wait until it has read its replies, because it awaits a pop.
     #[inline]
     pub(in crate::resp_server) fn must_read_first(&self, conn: &Conn) -> bool {
-        conn.session.awaits_pop
+        conn.is_consumer()
             && self.is_tight()
             && conn.pending_output() >= LONG_REPLY_BYTES
-            && !conn.pops.keeps_sending
+            && conn.pops.exemption != Exemption::All
             && !conn.session.is_listening()
     }
 
-    /// Whether clients with popped data still have time to read during the current excess.
-    pub(super) fn spares_pops(&self, now: Nanos) -> bool {
-        let has_time_left = self.excess.is_some_and(|it| now.since(it.since) < POP_READ_TIME);
+    /// Widens the exemption of a client that waits for its reader, but reads nothing and has sent more.
+    /// It may buffer `max_input_bytes`. Returns whether the client must be resumed.
+    pub(in crate::resp_server) fn exempt_sender(
+        &self,
+        conn: &mut Conn,
+        max_input_bytes: u64,
+    ) -> bool {
+        if !conn.pops.waits_for_reader || !conn.stall.is_stalled {
+            return false;
+        }
 
-        has_time_left && now >= self.spares_pops_from && has_room_to_wait()
+        let needed = self.exemption(conn.input.buffered(), conn.pending_output(), max_input_bytes);
+        let is_wider = needed > conn.pops.exemption;
+        if is_wider {
+            conn.pops.exemption = needed;
+        }
+        is_wider
     }
 
-    /// Whether popped data is most of the shard's share. Closing other clients would then not help.
-    pub(super) fn has_mostly_pops(&self) -> bool {
-        self.popped > self.share / 4 * 3
+    /// The exemption that keeps a client with `input` bytes of waiting requests and `output` bytes of unread
+    /// replies from being blocked in a write, or closed for its input.
+    pub(super) fn exemption(&self, input: usize, output: usize, max_input_bytes: u64) -> Exemption {
+        if input > MIN_FLOOD_BYTES.max(self.limit / 4) || input as u64 > max_input_bytes {
+            Exemption::All
+        } else if input > output / 2 || input >= MIN_EVICTED_BYTES && room::is_exhausted() {
+            Exemption::AllButPops
+        } else {
+            Exemption::None
+        }
+    }
+
+    /// Whether clients with popped data still have time to read during the current excess. They get none
+    /// while the node's `hold` stops all other clients.
+    pub(super) fn spares_pops(&mut self, hold: Hold, now: Nanos) -> bool {
+        let Some(excess) = &mut self.excess else { return false };
+        if hold == Hold::All
+            || now.since(excess.since) >= POP_READ_TIME
+            || now < self.spares_pops_from
+        {
+            return false;
+        }
+
+        excess.has_used_reserve = excess.has_used_reserve || !has_room_to_wait();
+        !excess.has_used_reserve
     }
 }
 
@@ -100,6 +162,14 @@ fn has_room_to_wait() -> bool {
 }
 
 impl RespServer {
+    /// Whether `batch` must be searched for pops. SET is too frequent to look for its option GET while
+    /// the budget is far.
+    #[inline]
+    pub(in crate::resp_server) fn must_note_pops(&self, batch: &Batch) -> bool {
+        self.client_budget.is_enabled()
+            && (batch.last_command.may_have_pops || self.client_budget.is_tight())
+    }
+
     /// Marks the clients of the pops in `batch`, before it is executed.
     #[inline(never)]
     pub(in crate::resp_server) fn note_pops<D: Driver>(
@@ -107,7 +177,7 @@ impl RespServer {
         cx: &Context<'_, D>,
         batch: &mut Batch,
     ) {
-        batch.last_command.forget_pops();
+        batch.last_command.begin_batch();
 
         for entry in &batch.entries {
             if entry.spec.is_some_and(|spec| spec.may_pop(entry.spans as usize)) {

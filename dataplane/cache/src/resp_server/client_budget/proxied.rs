@@ -75,18 +75,20 @@ impl ProxiedClients {
     }
 }
 
+/// The memory of a client of the proxy port.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ProxiedMemory {
+    pub(crate) bytes: usize,
+    /// The part of `bytes` in the send buffer.
+    pub(crate) output: usize,
+    /// Whether the client awaits a pop, and mostly holds replies.
+    pub(crate) has_popped_data: bool,
+}
+
 impl ClientBudget {
-    /// Records the memory of a client of the proxy port, of which `output` is in its send buffer.
-    /// `holds_pops` is whether it awaits a pop, and mostly holds replies.
+    /// Records the memory of a client of the proxy port.
     #[inline]
-    pub(crate) fn update_proxied(
-        &mut self,
-        key: ConnKey,
-        bytes: usize,
-        output: usize,
-        topics: &Topics,
-        holds_pops: bool,
-    ) {
+    pub(crate) fn update_proxied(&mut self, key: ConnKey, memory: ProxiedMemory, topics: &Topics) {
         if !self.is_enabled() {
             return;
         }
@@ -96,10 +98,11 @@ impl ClientBudget {
             self.proxied.clients.resize(index + 1, None);
         }
 
+        let ProxiedMemory { bytes, output, has_popped_data } = memory;
         let is_evictable = bytes >= MIN_EVICTED_BYTES;
         let is_subscriber = topics.0.iter().any(|names| !names.is_empty());
-        let holds_pops = holds_pops && !is_subscriber;
-        let charge = Charge { bytes, referenced: 0, is_evictable, is_subscriber, holds_pops };
+        let has_popped_data = has_popped_data && !is_subscriber;
+        let charge = Charge { bytes, referenced: 0, is_evictable, is_subscriber, has_popped_data };
 
         let previous = self.proxied.clients[index];
         let stalled_since =

@@ -2,9 +2,12 @@
 
 use std::sync::Arc;
 
-use shards::session::Topics;
+use shards::ids::ClientId;
+use shards::session::{Session, SharedLink, Topics};
+use shards::time::Now;
 
 use super::*;
+use crate::resp_server::budget_hold::held_from;
 use crate::shard::CacheHandle;
 
 const ALONE: OtherShards = OtherShards { total: 0, referenced: 0, unstored: 0, candidate: 0 };
@@ -24,6 +27,10 @@ fn budget(shards: usize) -> ClientBudget {
         share: 1_000 / shards,
         ..ClientBudget::default()
     }
+}
+
+fn proxied(bytes: usize, output: usize) -> ProxiedMemory {
+    ProxiedMemory { bytes, output, has_popped_data: false }
 }
 
 #[test]
@@ -105,21 +112,56 @@ fn only_an_excess_that_grows_holds_all_commands() {
 #[test]
 fn an_excess_of_popped_data_holds_only_pops_and_gives_time_to_read() {
     let mut budget = budget(1);
-    let consumer = Charge { holds_pops: true, ..evictable(3_000) };
+    let consumer = Charge { has_popped_data: true, ..evictable(3_000) };
     budget.charge(key(0), consumer);
     assert_eq!(budget.follow_excess(ALONE, Nanos(0)), Hold::LongReplies);
 
-    budget.update_proxied(key(1), 3_000, 3_000, &Topics::default(), true);
+    budget.update_proxied(
+        key(1),
+        ProxiedMemory { has_popped_data: true, ..proxied(3_000, 3_000) },
+        &Topics::default(),
+    );
     assert_eq!(budget.follow_excess(ALONE, READ_TIME), Hold::Pops);
-    assert!(budget.charge_of(key(1)).holds_pops);
+    assert!(budget.charge_of(key(1)).has_popped_data);
 
-    assert!(budget.spares_pops(READ_TIME));
-    assert!(!budget.spares_pops(pops::POP_READ_TIME));
+    assert!(budget.spares_pops(Hold::Pops, READ_TIME));
+    assert!(!budget.spares_pops(Hold::All, READ_TIME), "all other clients would wait");
+    assert!(!budget.spares_pops(Hold::Pops, pops::POP_READ_TIME));
 
     let no_room = || {
         Some(room::Room { free: 2 << 20, unit: 2 << 20, has_mostly_keys: true, kept_for_copies: 0 })
     };
-    assert!(!room::with_source(no_room, || budget.spares_pops(READ_TIME)));
+    assert!(!room::with_source(no_room, || budget.spares_pops(Hold::Pops, READ_TIME)));
+}
+
+#[test]
+fn a_shared_link_does_not_wait_for_its_pops() {
+    let mut budget = budget(1);
+    budget.charge(key(1), evictable(3_000));
+
+    let mut conn = Conn::new(key(0), Session::new(ClientId(1), true, Now::default()));
+    conn.session.awaits_pop = true;
+    assert_eq!(held_from(&conn), Hold::Pops);
+
+    conn.session.link = Some(SharedLink::Proxy { can_drain: true });
+    assert_eq!(held_from(&conn), Hold::All);
+
+    conn.reply.bytes = vec![0; LONG_REPLY_BYTES];
+    assert!(!budget.must_read_first(&conn));
+
+    conn.session.link = None;
+    assert!(budget.must_read_first(&conn));
+}
+
+#[test]
+fn pops_run_unread_only_if_their_waiting_requests_do_not_fit() {
+    let budget = ClientBudget { limit: 8 << 20, ..ClientBudget::default() };
+    let exemption = |input, max_input| budget.exemption(input, LONG_REPLY_BYTES, max_input);
+
+    assert_eq!(exemption(10_000, u64::MAX), pops::Exemption::None);
+    assert_eq!(exemption(2 << 20, u64::MAX), pops::Exemption::AllButPops);
+    assert_eq!(exemption(3 << 20, u64::MAX), pops::Exemption::All);
+    assert_eq!(exemption(10_000, 9_000), pops::Exemption::All);
 }
 
 #[test]
@@ -136,10 +178,10 @@ fn subscribers_hold_only_publishers() {
 fn clients_of_the_proxy_port_share_the_budget() {
     let mut budget = ClientBudget { limit: 20_000, share: 20_000, ..ClientBudget::default() };
     budget.charge(key(0), evictable(9_000));
-    budget.update_proxied(key(1), 11_000, 0, &Topics::default(), false);
+    budget.update_proxied(key(1), proxied(11_000, 0), &Topics::default());
     assert!(!budget.must_evict(ALONE));
 
-    budget.update_proxied(key(1), 12_000, 0, &Topics::default(), false);
+    budget.update_proxied(key(1), proxied(12_000, 0), &Topics::default());
     let order = budget.recount([(key(0), evictable(9_000))].into_iter());
     assert_eq!(order, [(key(1), 12_000), (key(0), 9_000)]);
     assert!(budget.must_evict(ALONE));
@@ -152,15 +194,15 @@ fn clients_of_the_proxy_port_share_the_budget() {
 #[test]
 fn a_client_of_the_proxy_port_has_time_to_read_its_replies() {
     let mut budget = budget(1);
-    budget.update_proxied(key(0), 9_000, 8_000, &Topics::default(), false);
-    budget.update_proxied(key(1), 9_000, 8_000, &Topics::default(), false);
-    budget.update_proxied(key(2), 9_000, 100, &Topics::default(), false);
+    budget.update_proxied(key(0), proxied(9_000, 8_000), &Topics::default());
+    budget.update_proxied(key(1), proxied(9_000, 8_000), &Topics::default());
+    budget.update_proxied(key(2), proxied(9_000, 100), &Topics::default());
     budget.proxied.watch_outputs(Nanos(0));
     assert!(budget.proxied.may_still_read(key(0), Nanos(1)));
     assert!(!budget.proxied.may_still_read(key(2), Nanos(1)), "it mostly holds requests");
 
-    budget.update_proxied(key(0), 9_500, 8_500, &Topics::default(), false);
-    budget.update_proxied(key(1), 8_000, 7_000, &Topics::default(), false);
+    budget.update_proxied(key(0), proxied(9_500, 8_500), &Topics::default());
+    budget.update_proxied(key(1), proxied(8_000, 7_000), &Topics::default());
     assert!(!budget.proxied.may_still_read(key(0), READ_TIME));
     assert!(budget.proxied.may_still_read(key(1), READ_TIME));
 }

@@ -173,7 +173,7 @@ impl RespServer {
         if conn.postponed {
             return Routed::Queued;
         }
-        if self.client_budget.must_read_first(conn) {
+        if self.client_budget.must_read_first(conn) && !conn.pops.exempts(request) {
             // The next flush suspends the client, as above its output limit.
             conn.pops.waits_for_reader = true;
             conn.send.enlist(conn.key, &mut self.dirty);
@@ -317,7 +317,7 @@ impl RespServer {
 
             // A blocked client is served before the next request, which could take its element.
             if (cx.shard.collect_effects()
-                || conn.reply.bytes.len() >= charge_at
+                || conn.reply.bytes.len() >= charge_at && conn.has_long_replies()
                 || cx.is_clock_stale())
                 && let Some(cross) = &mut self.cross
             {
@@ -542,7 +542,7 @@ impl<D: Driver> RequestContext<'_, D> {
 
     /// Forwards a request to the shard that owns its key.
     fn send(&mut self, home: ShardId, spec: &'static CommandSpec, request: &Request<'_>) -> Routed {
-        if self.conn.session.awaits_pop && !self.fits_pipeline_window() {
+        if self.conn.is_consumer() && !self.fits_pipeline_window() {
             return Routed::Queued;
         }
 

@@ -7,7 +7,7 @@
 #![forbid(unsafe_code)]
 
 use driver::{ConnKey, Driver, RecvBuffer};
-use shards::command::{Args, CommandSpec, Span, lookup};
+use shards::command::{Args, CommandSpec, Flags, Span, lookup};
 use shards::ids::{DbId, ShardId};
 use shards::partition::Partition;
 use shards::reply::Reply;
@@ -128,19 +128,18 @@ pub(in crate::resp_server) struct LastCommand {
     /// length, which is 0 before the first lookup.
     name: (u64, usize),
     spec: Option<&'static CommandSpec>,
-    /// Whether a command that may pop has been found since [`Self::forget_pops`]. Other batches are not
-    /// searched for pops.
+    /// Whether a command with [`Flags::POPS`] has been found since [`Self::begin_batch`].
     pub(in crate::resp_server) may_have_pops: bool,
 }
 
-fn may_pop(spec: Option<&CommandSpec>) -> bool {
-    spec.is_some_and(|spec| spec.may_pop(usize::MAX))
+fn always_pops(spec: Option<&CommandSpec>) -> bool {
+    spec.is_some_and(|spec| spec.flags.has(Flags::POPS))
 }
 
 impl LastCommand {
     /// Starts a new batch, which may repeat the cached command without a lookup.
-    pub(in crate::resp_server) fn forget_pops(&mut self) {
-        self.may_have_pops = may_pop(self.spec);
+    pub(in crate::resp_server) fn begin_batch(&mut self) {
+        self.may_have_pops = always_pops(self.spec);
     }
 
     /// Looks up the command whose name is the span `name` of `bytes`.
@@ -166,7 +165,7 @@ impl LastCommand {
     #[inline(never)]
     fn look_up(&mut self, name: &[u8], short: u64) -> Option<&'static CommandSpec> {
         let spec = lookup(name);
-        self.may_have_pops |= may_pop(spec);
+        self.may_have_pops |= always_pops(spec);
 
         if spec.is_some() && short != 0 {
             self.name = (short, name.len());

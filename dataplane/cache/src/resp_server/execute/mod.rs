@@ -66,7 +66,7 @@ impl RespServer {
         if cx.needs_read_sets() {
             self.record_reads(cx, &batch);
         }
-        if self.client_budget.is_enabled() && batch.last_command.may_have_pops {
+        if self.must_note_pops(&batch) {
             self.note_pops(cx, &mut batch);
         }
         let mut queue = std::mem::take(&mut batch.entries);
@@ -238,7 +238,7 @@ impl RespServer {
                 break;
             }
             if cx.shard.collect_effects()
-                || conn.reply.bytes.len() >= charge_at
+                || conn.reply.bytes.len() >= charge_at && conn.has_long_replies()
                 || cx.is_clock_stale()
             {
                 break;
@@ -282,7 +282,8 @@ impl RespServer {
                 last = Some((entry.spec, routed));
                 break;
             }
-            if conn.reply.bytes.len() >= charge_at || cx.is_clock_stale() {
+            if conn.reply.bytes.len() >= charge_at && conn.has_long_replies() || cx.is_clock_stale()
+            {
                 break;
             }
         }

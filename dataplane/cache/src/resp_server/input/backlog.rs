@@ -133,17 +133,16 @@ impl RespServer {
     ) {
         let hard_limit = self.output_limit(cx, key).hard;
         let Some(conn) = self.conns.get(key) else { return };
-        if conn.sends_instead_of_reading() {
-            conn.pops.keeps_sending = true;
-            return self.caught_up(cx, key);
-        }
-
         let (is_blocked, buffered) = (conn.is_blocked_on_key(), conn.input.buffered());
         let mut max_bytes = cx.shard.settings.client_query_buffer_limit;
         if hard_limit > 0 && !is_blocked {
             // A hard limit bounds what a client that does not read may cost, so its input counts, too.
             max_bytes = max_bytes.min(hard_limit.saturating_sub(conn.pending_output() as u64));
         }
+        if self.client_budget.exempt_sender(conn, max_bytes) {
+            return self.caught_up(cx, key);
+        }
+
         if !is_blocked && buffered >= MIN_EVICTED_BYTES && room::is_exhausted() {
             self.pause(cx, key);
         } else if !is_blocked && !conn.stall.is_stalled {
