@@ -301,7 +301,8 @@ impl Reply {
     /// Encodes elements that may not fit. A command that removes them does so only afterwards.
     #[inline]
     pub(crate) fn guarded(&mut self, encode: impl FnOnce(&mut Self)) -> Result<(), CommandError> {
-        let outer = self.begin_guard(Guard::On);
+        let has_written = self.recipient == Recipient::WritingScript;
+        let outer = self.begin_guard(if has_written { Guard::Lenient } else { Guard::On });
         encode(self);
         self.end_guard(outer)?;
 
@@ -355,6 +356,15 @@ impl Reply {
             Recipient::Client => self.copied_since(mark),
             Recipient::Script | Recipient::WritingScript => self.len_since(mark),
         })
+    }
+
+    /// Whether the node can keep this result of a script until its client has read it. A small script runs
+    /// without room, but the results of many add up. Only one that has written must not fail.
+    #[inline]
+    pub(crate) fn may_keep_result(&self) -> bool {
+        self.bytes.len() < MIN_ASKING_REPLY_BYTES
+            || self.recipient == Recipient::WritingScript
+            || !room::with_reserve(room::is_exhausted)
     }
 
     /// Like [`Self::flatten`], for a script. The reply becomes an error if the copy does not fit.

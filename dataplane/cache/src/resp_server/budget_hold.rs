@@ -34,13 +34,16 @@ pub(super) enum Hold {
     Publishers,
     /// The commands of clients with long unread replies.
     LongReplies,
+    /// The commands of clients that await a pop, except on shared links. A home does not know the
+    /// client, so it holds the commands with `Flags::POPS`.
+    Pops,
     All,
 }
 
 impl Hold {
     /// What a shard with this hold adds to [`NodeHolds`].
     fn weight(self) -> u64 {
-        if self == Self::None { 0 } else { 1 << (COUNT_BITS * self as u32) }
+        if self == Self::None { 0 } else { 1 << (COUNT_BITS * (self as u32 - 1)) }
     }
 }
 
@@ -61,7 +64,7 @@ impl NodeHolds {
 
     pub(super) fn strictest(&self) -> Hold {
         let counts = self.0.load(Ordering::Relaxed);
-        let levels = [Hold::All, Hold::LongReplies, Hold::Publishers];
+        let levels = [Hold::All, Hold::Pops, Hold::LongReplies, Hold::Publishers];
 
         levels.into_iter().find(|hold| counts >= hold.weight()).unwrap_or_default()
     }
@@ -129,8 +132,9 @@ impl BudgetHold {
 }
 
 /// The lowest level that holds all commands of a client.
-fn held_from(conn: &Conn) -> Hold {
+pub(super) fn held_from(conn: &Conn) -> Hold {
     match conn.pending_output() {
+        ..LONG_REPLY_BYTES if conn.is_consumer() => Hold::Pops,
         ..LONG_REPLY_BYTES => Hold::All,
         _ if conn.session.is_subscriber() => Hold::Publishers,
         _ => Hold::LongReplies,

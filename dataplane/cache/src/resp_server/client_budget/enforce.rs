@@ -9,7 +9,7 @@ use shards::room::{self, Need};
 use shards::time::Nanos;
 
 use super::node_usage::OtherShards;
-use super::{ClientBudget, LONG_REPLY_BYTES, MAX_PUBLISHER_WAIT, MIN_EVICTED_BYTES};
+use super::{ClientBudget, MAX_PUBLISHER_WAIT, MIN_EVICTED_BYTES};
 use crate::resp_server::RespServer;
 use crate::resp_server::budget_hold::Hold;
 use crate::resp_server::cross_shard::in_flight::CrossShard;
@@ -116,10 +116,10 @@ impl RespServer {
             return;
         }
 
-        match self.conns.peek(key).filter(|conn| conn.reply.bytes.len() >= LONG_REPLY_BYTES) {
+        match self.conns.peek(key).filter(|conn| conn.has_long_replies()) {
             Some(conn) => {
                 self.client_budget.update(conn);
-                if self.client_budget.holds_pops(conn) {
+                if self.client_budget.must_read_first(conn) {
                     // Only a routed request can wait.
                     self.cross.get_or_insert_with(|| CrossShard::new(cx.shard.id, cx.now));
                 }

@@ -7,7 +7,7 @@
 #![forbid(unsafe_code)]
 
 use driver::{ConnKey, Driver, RecvBuffer};
-use shards::command::{Args, CommandSpec, Span, lookup};
+use shards::command::{Args, CommandSpec, Flags, Span, lookup};
 use shards::ids::{DbId, ShardId};
 use shards::partition::Partition;
 use shards::reply::Reply;
@@ -128,9 +128,20 @@ pub(in crate::resp_server) struct LastCommand {
     /// length, which is 0 before the first lookup.
     name: (u64, usize),
     spec: Option<&'static CommandSpec>,
+    /// Whether a command with [`Flags::POPS`] has been found since [`Self::begin_batch`].
+    pub(in crate::resp_server) may_have_pops: bool,
+}
+
+fn always_pops(spec: Option<&CommandSpec>) -> bool {
+    spec.is_some_and(|spec| spec.flags.has(Flags::POPS))
 }
 
 impl LastCommand {
+    /// Starts a new batch, which may repeat the cached command without a lookup.
+    pub(in crate::resp_server) fn begin_batch(&mut self) {
+        self.may_have_pops = always_pops(self.spec);
+    }
+
     /// Looks up the command whose name is the span `name` of `bytes`.
     #[inline(always)]
     pub(in crate::resp_server) fn find(
@@ -154,6 +165,8 @@ impl LastCommand {
     #[inline(never)]
     fn look_up(&mut self, name: &[u8], short: u64) -> Option<&'static CommandSpec> {
         let spec = lookup(name);
+        self.may_have_pops |= always_pops(spec);
+
         if spec.is_some() && short != 0 {
             self.name = (short, name.len());
             self.spec = spec;

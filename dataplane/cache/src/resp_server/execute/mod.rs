@@ -66,6 +66,9 @@ impl RespServer {
         if cx.needs_read_sets() {
             self.record_reads(cx, &batch);
         }
+        if self.must_note_pops(&batch) {
+            self.note_pops(cx, &mut batch);
+        }
         let mut queue = std::mem::take(&mut batch.entries);
         if queue.len() > 1 {
             self.execute_chunks(cx, &batch, &mut queue);
@@ -235,7 +238,7 @@ impl RespServer {
                 break;
             }
             if cx.shard.collect_effects()
-                || conn.reply.bytes.len() >= charge_at
+                || conn.reply.bytes.len() >= charge_at && conn.has_long_replies()
                 || cx.is_clock_stale()
             {
                 break;
@@ -279,7 +282,8 @@ impl RespServer {
                 last = Some((entry.spec, routed));
                 break;
             }
-            if conn.reply.bytes.len() >= charge_at || cx.is_clock_stale() {
+            if conn.reply.bytes.len() >= charge_at && conn.has_long_replies() || cx.is_clock_stale()
+            {
                 break;
             }
         }

@@ -139,6 +139,10 @@ impl RespServer {
             // A hard limit bounds what a client that does not read may cost, so its input counts, too.
             max_bytes = max_bytes.min(hard_limit.saturating_sub(conn.pending_output() as u64));
         }
+        if self.client_budget.exempt_sender(conn, max_bytes) {
+            return self.caught_up(cx, key);
+        }
+
         if !is_blocked && buffered >= MIN_EVICTED_BYTES && room::is_exhausted() {
             self.pause(cx, key);
         } else if !is_blocked && !conn.stall.is_stalled {
