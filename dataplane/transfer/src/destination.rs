@@ -31,7 +31,8 @@ pub(super) struct Unit {
 /// The outcome of commands for which the server may have no memory.
 #[derive(Debug)]
 pub(super) enum Attempt {
-    Done,
+    /// All commands have run, with this last reply.
+    Done(Value),
     /// No command has run.
     Refused(String),
     /// A command was refused, and the others of its transaction have run.
@@ -201,11 +202,18 @@ impl Destination {
         let reply = self.run(&[unit])?.pop().unwrap_or_default();
         let has_run = matches!(reply, Value::Array(_));
 
-        Ok(match self.seed.check(reply) {
-            Ok(_) => Attempt::Done,
+        Ok(match self.owner(slot).check(reply) {
+            Ok(reply) => Attempt::Done(reply),
             Err(reason) if has_run => Attempt::PartlyRefused(reason),
             Err(reason) => Attempt::Refused(reason),
         })
+    }
+
+    /// The server that receives the commands for `slot`.
+    fn owner(&self, slot: SlotId) -> &Server {
+        let range = self.range_of.get(usize::from(slot.get())).and_then(|it| self.ranges.get(*it));
+
+        range.and_then(|range| self.primaries.get(&range.primary)).unwrap_or(&self.seed)
     }
 
     /// Runs the units of each slot as one transaction. When a move of the slot is cancelled, a primary

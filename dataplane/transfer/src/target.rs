@@ -1,8 +1,8 @@
 //! Writes imported keys to a node or cluster.
 //!
 //! A collection and its expiry are written in one transaction, so no client sees a partial value
-//! and no key is left without its TTL. Only if the target has no room for that transaction is it
-//! written in pieces.
+//! and no key is left without its TTL. Only if the target has no room for that transaction is a
+//! new key written in pieces.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use store::rdb::{self, Entry};
 use super::destination::{Attempt, Destination, Unit};
 use super::expiry_hold::ExpiryHold;
 use super::flush_guard::announce;
-use super::pieces::{PieceWriter, queued_bytes};
+use super::pieces::{LargeKeyWriter, WriteError, queued_bytes};
 use super::server::{MEMORY_TIMEOUT, Server};
 use crate::counts::keys as counted;
 use crate::now;
@@ -22,9 +22,6 @@ use crate::restore::words::{Words, words};
 
 /// The default `proto-max-bulk-len`.
 const DEFAULT_MAX_ARGUMENT_BYTES: usize = 512 << 20;
-/// Maximum size of a transaction, since a server queues at most 1 GiB. Larger keys are written
-/// in pieces.
-const MAX_TRANSACTION_BYTES: usize = 512 << 20;
 /// Size above which a key is written in pieces if the target refuses its transaction.
 const LARGE_KEY_BYTES: usize = 1 << 20;
 
@@ -94,7 +91,7 @@ impl Target {
             has_items,
             allows_restore: None,
             max_argument_bytes: limit.unwrap_or(DEFAULT_MAX_ARGUMENT_BYTES),
-            max_transaction_bytes: max_transaction_bytes.min(MAX_TRANSACTION_BYTES),
+            max_transaction_bytes,
             db,
             source_db: None,
             evicted_before,
@@ -208,7 +205,6 @@ impl Target {
                     let commands = self.prepare(entry, commands, hold.as_deref_mut())?;
                     if is_large(entry, &commands) {
                         self.write_large(entry, commands, hold.as_deref_mut())?;
-                        self.written += 1;
                     } else {
                         units.push(Unit::atomic(Some(slot_of(&entry.key)), commands));
                     }
@@ -247,7 +243,9 @@ impl Target {
     ) -> Result<Vec<Words>, String> {
         commands.retain(|command| self.has_items || command[0] != b"CL.SETMETA");
         if let Some(hold) = hold {
-            commands.iter_mut().for_each(|command| hold.apply(command));
+            for command in &mut commands {
+                hold.apply(command);
+            }
         }
 
         let limit = self.max_argument_bytes;
@@ -273,24 +271,48 @@ impl Target {
         })
     }
 
-    /// Writes a large key in one transaction if the target has room for that, and otherwise in pieces.
+    /// Writes and counts a large key: in one transaction if the target has room, otherwise in pieces.
     fn write_large(
         &mut self,
         entry: &Entry,
         whole: Vec<Words>,
         hold: Option<&mut ExpiryHold>,
     ) -> Result<(), String> {
-        let slot = slot_of(&entry.key);
-        let may_fit = whole.iter().map(queued_bytes).sum::<usize>() <= self.max_transaction_bytes;
-        if let Some(whole) = may_fit.then_some(whole)
-            && matches!(self.destination.attempt(slot, whole)?, Attempt::Done)
-        {
+        if self.large_key_writer(&entry.key).write_whole(whole)? {
+            self.written += 1;
             return Ok(());
         }
 
+        let expires = entry.expires.filter(|_| hold.is_none());
         let commands = self.prepare(entry, piece_commands(entry), hold)?;
-        let run = |piece| self.destination.attempt(slot, piece);
-        PieceWriter { run, memory_timeout: MEMORY_TIMEOUT }.write(&entry.key, commands)
+        let result = self.large_key_writer(&entry.key).write_pieces(commands);
+
+        match result {
+            Ok(()) => self.written += 1,
+            Err(WriteError::Vanished) if expires.is_some_and(|at| at <= now()) => self.expired += 1,
+            Err(WriteError::Vanished) => {
+                return Err(format!(
+                    "{:.100} is missing, since the target evicted or deleted it between its pieces",
+                    String::from_utf8_lossy(&entry.key)
+                ));
+            }
+            Err(WriteError::Failed(reason)) => return Err(reason),
+        }
+        Ok(())
+    }
+
+    fn large_key_writer<'a>(
+        &'a mut self,
+        key: &'a [u8],
+    ) -> LargeKeyWriter<'a, impl FnMut(Vec<Words>) -> Result<Attempt, String>> {
+        let slot = slot_of(key);
+
+        LargeKeyWriter {
+            key,
+            max_transaction_bytes: self.max_transaction_bytes,
+            memory_timeout: MEMORY_TIMEOUT,
+            run: move |commands| self.destination.attempt(slot, commands),
+        }
     }
 
     /// Whether each key exists on the target.

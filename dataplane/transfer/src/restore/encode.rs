@@ -11,8 +11,8 @@ use super::words::{Words, text, words};
 const COMMAND_ITEMS: usize = 1_000;
 /// Size in bytes after which no more items are added to a command.
 const COMMAND_BYTES: usize = 1 << 20;
-/// The same for a key that is written in pieces. A node keeps buffers for long commands, which would
-/// take the room of the last pieces.
+/// Size in bytes after which a piece of a key, or one of its commands, ends. A node keeps buffers for
+/// longer commands, which would take the room of the last pieces.
 pub(crate) const PIECE_BYTES: usize = 64 << 10;
 
 /// The commands that create an imported key with its expiry. With `replace`, they first delete any
