@@ -314,7 +314,7 @@ impl Blob {
     }
 
     /// The number of keys that hold this value.
-    pub(super) fn keys(&self) -> usize {
+    pub(super) fn key_count(&self) -> usize {
         self.body.own().entry_refs.load(Ordering::Acquire) as usize
     }
 

@@ -11,26 +11,30 @@ use base::time::Now;
 
 use crate::store::persist::export::is_large;
 use crate::store::types::object::Object;
-use crate::store::{Expiry, Key, ScanCursor, Store};
+use crate::store::{Expiry, Key, ScanCursor, Store, StoredCollection};
 
 /// Work of one step, in visited keys.
 const STEP_WORK: usize = 1 << 10;
 /// The work of an attempt to pack a collection.
 const PACKING_WORK: usize = 64;
+/// The expected number of keys in a part of a slot, which is visited at once.
+const PART_KEYS: usize = 32;
 /// Growth of the packed collections that is always possible before the heap is trimmed.
 const MIN_UNTRIMMED_BYTES: usize = 256 << 10;
 /// Beyond that, they grow by their size divided by this. Earlier ones have freed more than that.
 const UNTRIMMED_DIVISOR: usize = 4;
 /// Growth of a replica's keys after which it checks its room.
 const CHECK_BYTES: usize = 512 << 10;
+/// A replica's pass that packs less is not repeated until the keys are larger than at its start.
+const MIN_USEFUL_BYTES: usize = 64 << 10;
 /// Maximum steps of a replica between two groups of batches.
 const MAX_REPLICA_STEPS: usize = 16;
 
 /// One pass over a store's keys that packs each set, hash and sorted set which fits into its entry.
 #[derive(Debug)]
 pub struct Repacking {
-    /// The next slot to visit; `None` after the last one.
-    slot: Option<SlotId>,
+    /// The start of the keys that are still to visit.
+    next: ScanCursor,
     packed_bytes: usize,
     /// The value of `packed_bytes` at the last trim.
     trimmed_at: usize,
@@ -40,29 +44,40 @@ pub struct Repacking {
 impl Repacking {
     /// Begins a pass. It calls `trim_heap` to return the memory of the expanded collections.
     pub fn new(trim_heap: fn()) -> Self {
-        Self { slot: Some(SlotId::FIRST), packed_bytes: 0, trimmed_at: 0, trim_heap }
+        Self { next: ScanCursor::of_slot(SlotId::FIRST), packed_bytes: 0, trimmed_at: 0, trim_heap }
     }
 
-    /// Visits the next slots. Returns `true` while there are more.
+    /// Visits the next keys. Returns `true` while there are more.
     pub fn step(&mut self, store: &mut Store, now: Now) -> bool {
         let mut work = 0;
         while work < STEP_WORK
-            && let Some(slot) = self.slot
+            && let Some(slot) = self.next.slot()
         {
             work += self.visit(store, slot, now);
-            self.slot = SlotId::new(slot.get() + 1);
         }
 
-        if self.slot.is_none() {
+        if self.next.slot().is_none() {
             self.trim_above(0);
         }
-        self.slot.is_some()
+        self.next.slot().is_some()
     }
 
-    /// Returns the work that the slot has taken.
+    /// The end of the next part of `slot`. With hash tags, a slot can hold all keys.
+    fn end_of_part(&self, store: &Store, slot: SlotId) -> ScanCursor {
+        let keys: usize = (0..store.databases()).map(|db| store.keys_in_slot(DbId(db), slot)).sum();
+        let parts = (keys / PART_KEYS).max(1) as u64;
+
+        let end = ScanCursor::within(slot, 1, 1);
+        let width = end.0 - ScanCursor::of_slot(slot).0;
+        end.min(ScanCursor(self.next.0 + width.div_ceil(parts)))
+    }
+
+    /// Visits the next part of `slot`, and returns the work that it has taken.
     fn visit(&mut self, store: &mut Store, slot: SlotId, now: Now) -> usize {
-        let from = ScanCursor::within(slot, 0, 1);
-        let to = ScanCursor::within(slot, 1, 1);
+        use StoredCollection::{Hash, Set, SortedSet};
+
+        let to = self.end_of_part(store, slot);
+        let from = std::mem::replace(&mut self.next, to);
         let hasher = store.hasher();
 
         let mut visited = 1;
@@ -71,7 +86,7 @@ impl Repacking {
             let name = entry.key.bytes();
             visited += 1;
 
-            if entry.collection.is_some()
+            if matches!(entry.collection, Some(Set(_) | Hash(_) | SortedSet(_)))
                 && store.small_object(entry.db, hasher.key(name)).is_some()
             {
                 expanded.push((entry.db, name.into()));
@@ -99,6 +114,8 @@ pub struct ReplicaRepacking {
     pass: Option<Repacking>,
     /// The least memory of the store since the last check of the room.
     lowest_bytes: usize,
+    /// The memory of the store at the start of the last pass, unless that has proved useful.
+    futile_bytes: usize,
 }
 
 impl ReplicaRepacking {
@@ -116,13 +133,26 @@ impl ReplicaRepacking {
 
     #[cold]
     fn advance(&mut self, store: &mut Store, now: Now) {
-        if self.pass.is_none() && room::current().is_some_and(|it| it.above(Need::Buffer) < 0) {
+        let used = store.memory_used();
+        if self.pass.is_none()
+            && used > self.futile_bytes
+            && room::current().is_some_and(|it| it.above(Need::Buffer) < 0)
+        {
             self.pass = Some(Repacking::new(room::reclaim));
+            self.futile_bytes = used;
         }
 
         // A dump may be amid a collection, whose order must not change.
-        if store.dumps.is_empty() {
-            self.pass.take_if(|pass| !(0..MAX_REPLICA_STEPS).all(|_| pass.step(store, now)));
+        let Some(pass) = self.pass.as_mut().filter(|_| store.dumps.is_empty()) else { return };
+
+        for _ in 0..MAX_REPLICA_STEPS {
+            if !pass.step(store, now) {
+                if pass.packed_bytes >= MIN_USEFUL_BYTES {
+                    self.futile_bytes = 0;
+                }
+                self.pass = None;
+                return;
+            }
         }
     }
 }

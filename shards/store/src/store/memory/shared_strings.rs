@@ -71,10 +71,10 @@ impl Store {
         }
     }
 
-    /// Gives each key its own string, if the node is known to have room for all of them.
+    /// Gives each key its own string, if the node is known to have room for all of them and for writes.
     pub fn separate_shared_strings(&mut self) {
         let bytes = self.shared_string_bytes();
-        if bytes == 0 || room::current().is_none() || !room::claim(Need::Work, bytes) {
+        if bytes == 0 || room::current().is_none() || !room::claim(Need::Write, bytes) {
             return;
         }
 
@@ -89,7 +89,7 @@ impl Store {
         let blobs = tables
             .flat_map(|table| (0..table.places()).filter_map(|number| table.blob_if_any(number)));
 
-        blobs.map(|blob| blob.len() - blob.len() / blob.keys()).sum()
+        blobs.map(|blob| blob.len() - blob.len() / blob.key_count()).sum()
     }
 
     fn copy_shared_strings(&mut self) -> Result<(), OutOfMemory> {
@@ -97,7 +97,9 @@ impl Store {
 
         for db in self.dbs.iter_mut().flat_map(Database::parts_mut) {
             for number in 0..db.large_values.places() {
-                if let Some(blob) = db.large_values.blob_if_any(number).filter(|it| it.keys() > 1) {
+                if let Some(blob) =
+                    db.large_values.blob_if_any(number).filter(|it| it.key_count() > 1)
+                {
                     let copy = blobs.copy(blob)?;
                     db.large_values.exchange(number, HeldValue::Blob(copy));
                 }
@@ -140,8 +142,8 @@ mod tests {
         std::ptr::eq(bytes(store, a), bytes(store, b))
     }
 
-    fn room_for(strings: f64) -> Option<Room> {
-        let free = 2 * UNIT + (strings * LEN as f64) as u64;
+    fn room_for(bytes: usize) -> Option<Room> {
+        let free = 3 * UNIT + bytes as u64;
         Some(Room { free, unit: UNIT, has_mostly_keys: true, kept_for_copies: 0 })
     }
 
@@ -158,10 +160,10 @@ mod tests {
         store.set_filling(true);
         loader.batch(&mut store, Position(1), &batch, Now::default()).unwrap();
         room::with_source(|| None, || store.separate_shared_strings());
-        room::with_source(|| room_for(1.9), || store.separate_shared_strings());
+        room::with_source(|| room_for(2 * LEN - LEN / 10), || store.separate_shared_strings());
         assert!(are_shared(&store, b"a", b"b") && are_shared(&store, b"a", b"c"));
 
-        room::with_source(|| room_for(2.1), || store.separate_shared_strings());
+        room::with_source(|| room_for(2 * LEN + LEN / 10), || store.separate_shared_strings());
         assert_eq!(store.shared_string_bytes(), 0);
         assert!(!are_shared(&store, b"a", b"b") && bytes(&store, b"c") == [7; LEN]);
     }

@@ -200,6 +200,8 @@ impl Set {
         if self.packed == Packed::Beyond {
             splice(&mut bytes, 0..0, &[&MARKER]);
         }
+
+        fits &= bytes.len() <= PACKED_BYTES;
         fits.then_some(PackedValue { kind: Kind::Set, bytes, marked: true })
     }
 }

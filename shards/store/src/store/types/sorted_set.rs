@@ -218,10 +218,13 @@ impl SortedSet {
         let mut bytes = Vec::new();
         let mut fits = true;
         view.walk(0..view.len(), false, |name, score| {
-            fits = name.len() <= PACKED_BYTES && {
-                ranking::append(&mut bytes, score, name);
-                bytes.len() <= PACKED_BYTES
-            };
+            if name.len() > PACKED_BYTES {
+                fits = false;
+                return false;
+            }
+
+            ranking::append(&mut bytes, score, name);
+            fits = bytes.len() <= PACKED_BYTES;
             fits
         });
         fits.then_some(PackedValue { kind: Kind::SortedSet, bytes, marked: large.beyond })

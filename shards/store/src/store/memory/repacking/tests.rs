@@ -140,3 +140,55 @@ fn a_replica_repacks_only_when_it_has_less_room_than_a_full_primary() {
     assert_eq!(grow(|| units(5), b"a"), 0);
     assert_eq!(grow(|| units(3), b"b"), 4);
 }
+
+#[test]
+fn a_slot_with_many_keys_takes_many_steps() {
+    let mut store = filled(&with_entries(4), 10);
+    let names: Vec<_> = (0..2_000).map(|number| format!("{{tag}}{number}").into_bytes()).collect();
+    let hasher = store.hasher();
+    let now = Now::default();
+    for name in &names {
+        store
+            .change::<Set, _>(DB, hasher.key(name), &with_entries(0), now, |it| it.add(b"m"))
+            .unwrap();
+    }
+
+    let expanded = |store: &Store| {
+        names.iter().filter(|name| store.small_object(DB, hasher.key(name)).is_some()).count()
+    };
+    let mut left = expanded(&store);
+    assert_eq!(left, names.len());
+
+    let mut pass = Repacking::new(|| ());
+    while pass.step(&mut store, now) {
+        let before = std::mem::replace(&mut left, expanded(&store));
+        assert!(before - left <= 4 * PART_KEYS);
+    }
+    assert_eq!(expanded(&store), 0);
+}
+
+#[test]
+fn a_replica_repeats_a_futile_pass_only_if_its_keys_have_grown() {
+    fn full() -> Option<Room> {
+        Some(Room { free: 3 * UNIT, unit: UNIT, has_mostly_keys: true, kept_for_copies: 0 })
+    }
+
+    let mut store = filled(&with_entries(5_000), 10);
+    let mut repacking = ReplicaRepacking::default();
+    let mut begins_pass = |store: &mut Store| {
+        room::with_source(full, || repacking.advance(store, Now::default()));
+        let has_begun = repacking.pass.is_some();
+
+        while repacking.pass.is_some() {
+            repacking.advance(store, Now::default());
+        }
+        has_begun
+    };
+
+    assert!(begins_pass(&mut store));
+    assert!(!begins_pass(&mut store));
+
+    let key = store.hasher().key(b"a");
+    store.write_at(DB, key, CHECK_BYTES, b"x", Now::default()).unwrap();
+    assert!(begins_pass(&mut store));
+}
