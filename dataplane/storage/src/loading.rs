@@ -148,6 +148,7 @@ impl LoadPort {
         if let Some(repacking) = &mut self.repacking {
             if !repacking.step(store, now) {
                 self.repacking = None;
+                self.report_memory(store.memory_used() as u64);
             }
             return Ok(LoadStep::Loaded);
         }
@@ -251,8 +252,8 @@ pub struct LoadRouter<F = fn(ShardId)> {
     container: Container,
     /// The batches up to this one may be part of the snapshot, and then add nothing.
     snapshot_end: Position,
-    /// Whether the keys have had to be shrunk.
-    has_shrunk: bool,
+    /// The memory of the keys after they were last shrunk.
+    shrunk_bytes: Option<u64>,
 }
 
 /// The records that have been routed since the shards were last asked to confirm their progress.
@@ -364,7 +365,7 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
                 trimmer: None,
                 container: Container::default(),
                 snapshot_end: Position(0),
-                has_shrunk: false,
+                shrunk_bytes: None,
             },
             ports,
         )
@@ -475,7 +476,7 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
     }
 
     /// Shrinks the keys unless `bytes` more fit beside a step. That is only an estimate, so a shortage
-    /// is no error yet.
+    /// is no error yet, and keys that have not grown since the last pass are left alone.
     fn shrink_for(&mut self, bytes: usize) -> Result<(), Stopped> {
         if self.container.shortage(bytes + STEP_BYTES).is_none() {
             return Ok(());
@@ -483,12 +484,18 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
 
         self.drain()?;
         driver::trim::trim_heap();
-        self.container.shortage(bytes + STEP_BYTES).map_or(Ok(()), |_| self.shrink())
+
+        let key_bytes = self.shared.key_bytes.load(Ordering::Relaxed);
+        let has_grown = self.shrunk_bytes.is_none_or(|shrunk| key_bytes > shrunk);
+        if has_grown && self.container.shortage(bytes + STEP_BYTES).is_some() {
+            self.shrink()?;
+        }
+        Ok(())
     }
 
     /// Gives the loaded keys their smallest form, which they may have had when they were stored.
     fn shrink(&mut self) -> Result<(), Stopped> {
-        if !std::mem::replace(&mut self.has_shrunk, true) {
+        if self.shrunk_bytes.is_none() {
             tracing::info!("memory is short; sharing equal strings and packing small collections");
         }
 
@@ -496,6 +503,8 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
         self.each(|_| LoadItem::Shrink)?;
         self.drain()?;
         driver::trim::trim_heap();
+
+        self.shrunk_bytes = Some(self.shared.key_bytes.load(Ordering::Relaxed));
         Ok(())
     }
 
@@ -686,7 +695,7 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
         self.drain()?;
         // The keys that came last would otherwise leave the node without room for its work.
         let lacks_room = room::current().is_some_and(|room| room.above(Need::Write) < 0);
-        if self.has_shrunk || lacks_room {
+        if self.shrunk_bytes.is_some() || lacks_room {
             self.shrink()?;
         }
 
