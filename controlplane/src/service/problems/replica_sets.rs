@@ -21,7 +21,12 @@ pub(super) fn explain_small_replica(nodes: &[NodeStatus], problems: &mut [Proble
         || nodes.iter().filter_map(|it| it.cache.as_ref()).filter(|it| it.primary.is_none());
     let lacks_memory =
         |cache: &CacheStatus| cache.problems.iter().any(|it| it == CacheStatus::LACKS_MEMORY);
-    if !unserved().any(|it| it.role == CacheRole::Primary) || !unserved().any(lacks_memory) {
+    let set_of = |cache: &CacheStatus| cache.share.as_ref().and_then(|share| share.set);
+    let has_small_replica = |primary: &CacheStatus| {
+        unserved().any(|it| lacks_memory(it) && set_of(it) == set_of(primary))
+    };
+
+    if !unserved().any(|it| it.role == CacheRole::Primary && has_small_replica(it)) {
         return;
     }
 
