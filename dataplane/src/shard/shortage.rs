@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use driver::Owner;
+use driver::net::buffer_limits;
 use host_info::descriptors::Supply;
 use shards::room::{self, Need};
 
@@ -36,7 +37,8 @@ pub(super) fn check(
     }
 
     // Redis clients can delete keys, so the cache finds a place for them.
-    let lacks_memory = system != Owner::Resp && !room::has(Need::Connection, 0);
+    let lacks_memory =
+        system != Owner::Resp && !room::has(Need::Connection, buffer_limits::headroom());
     lacks_memory.then_some(Shortage::Memory)
 }
 
