@@ -88,20 +88,17 @@ pub fn admit(
         return false;
     }
 
-    let has_room = match spec.flags.has(Flags::DENYOOM) {
-        true => shard.has_room_for(spec, args, now) || shard.has_room_to_move(spec),
+    let has_room = if spec.flags.has(Flags::DENYOOM) {
+        shard.has_room_for(spec, args, now)
+            || shard.has_room_to_move(spec) && shard.has_room_to_copy(spec, args)
+    } else if spec.flags.has(Flags::WRITE) && !shard.has_room_to_copy(spec, args) {
         false
-            if spec.flags.has(Flags::WRITE)
-                && !args.blobs().is_empty()
-                && !shard.has_room_to_copy(spec, args) =>
-        {
-            false
-        }
-        false if !spec.flags.has(Flags::MAY_GROW) || shard.memory_ceiling == 0 => true,
-        false if spec.flags.has(Flags::KEEPS_ARGS) => {
-            return admit_retaining(shard, session, node, spec, args, now, reply);
-        }
-        false => shard.has_room_to_change(args),
+    } else if !spec.flags.has(Flags::MAY_GROW) || shard.memory_ceiling == 0 {
+        true
+    } else if spec.flags.has(Flags::KEEPS_ARGS) {
+        return admit_retaining(shard, session, node, spec, args, now, reply);
+    } else {
+        shard.has_room_to_change(args)
     };
     if has_room {
         return true;

@@ -403,12 +403,18 @@ impl Shard {
 
     /// Whether the node has room for the copies of the large arguments of a write that adds no data.
     /// Other requests may have used up the room that the parser has found for them.
-    #[cold]
+    #[inline]
     pub(super) fn has_room_to_copy(&self, spec: &CommandSpec, args: &Args<'_>) -> bool {
+        args.blobs().is_empty() || self.has_room_to_copy_blobs(spec, args)
+    }
+
+    #[cold]
+    fn has_room_to_copy_blobs(&self, spec: &CommandSpec, args: &Args<'_>) -> bool {
         // A memcached command asks for its value itself, and its key is short.
         self.memory_ceiling == 0
             || spec.group == Group::Memcached
             || with_room_of(Some(spec), || room::take(incidental_copy_bytes(spec, args)))
+            || self.follows_writer()
     }
 
     /// Whether the node has room for a command with [`Flags::MAY_GROW`]. It is refused only when all
@@ -460,7 +466,8 @@ impl Shard {
             Group::Generic if args.get(3).is_some_and(|it| it.first() == Some(&STRING_PAYLOAD)) => {
                 overhead + (copies + 1) * bytes
             }
-            // Each change has a record of its own, with the key's name.
+            // Each change has a record with the key's name: HSETEX alternates between two kinds of
+            // record, and the writes to a string never share one.
             _ if matches!(spec.name, "hsetex" | "bitfield") => {
                 overhead + (copies + 1) * (bytes + args.len() * args.at(1).len())
             }

@@ -8,7 +8,7 @@ use std::thread;
 
 use support::http_node::Folder;
 use support::node::fresh_dir;
-use support::resp::request;
+use support::resp::{Value, request};
 use support::{Client, Node, Options};
 
 /// Well above what the audit tolerates.
@@ -17,8 +17,8 @@ const ELEMENT_BYTES: usize = 1_000;
 const ELEMENTS: usize = VALUE_BYTES / ELEMENT_BYTES;
 
 /// Pipelines, in which `@` stands for keys of several shards. `VALUE` is one long argument, and
-/// `ELEMENTS`, `KEYS` and `PAIRS` are many short ones. `NAME@` is the long name of a key.
-const PIPELINES: [&str; 23] = [
+/// `ELEMENTS`, `KEYS` and `PAIRS` are many short ones.
+const PIPELINES: [&str; 16] = [
     // The long elements are gone again before the journal is long enough for a snapshot.
     "HSET f@ field VALUE; HGET f@ field; DEL f@",
     "SADD m@ VALUE; SMOVE m@ t@ VALUE; SPOP t@",
@@ -36,7 +36,12 @@ const PIPELINES: [&str; 23] = [
     "EVAL return(redis.call('set',KEYS[1],ARGV[1])) 1 s@ VALUE",
     "BITOP OR t s@ sa",
     "PING VALUE; ECHO VALUE",
-    "FLUSHALL; CONFIG SET notify-keyspace-events KEA",
+];
+
+/// Like [`PIPELINES`], with `NAME@` for the long name of a key. They journal too little between two
+/// SAVEs for an automatic snapshot.
+const NAME_PIPELINES: [&str; 7] = [
+    "CONFIG SET notify-keyspace-events KEA",
     "SET NAME@ 1; GET NAME@; SCAN 0; RANDOMKEY; RENAME NAME@ t; RENAME t NAME@",
     "SAVE; DEL NAME@",
     "RPUSH NAME@ KEYS; RPUSH NAME@ ELEMENTS; SAVE; DEL NAME@; SADD NAME@ KEYS; DEL NAME@",
@@ -71,7 +76,11 @@ fn run(client: &mut Client, pipeline: &str) {
 
         for line in lines {
             let reply = client.reply();
-            assert!(!reply.is_error(), "{line}: {reply:?}");
+
+            // On a disk with little space, an automatic snapshot starts early.
+            let is_saving = line == "SAVE"
+                && matches!(&reply, Value::Error(text) if text.ends_with(b"already in progress"));
+            assert!(!reply.is_error() || is_saving, "{line}: {reply:?}");
         }
     });
 }
@@ -79,6 +88,17 @@ fn run(client: &mut Client, pipeline: &str) {
 #[test]
 #[ignore = "all: slow"]
 fn no_long_request_takes_memory_without_asking() {
+    audit(&PIPELINES);
+}
+
+#[test]
+#[ignore = "all: slow"]
+fn no_long_key_name_takes_memory_without_asking() {
+    audit(&NAME_PIPELINES);
+}
+
+/// Runs `pipelines` on a fresh node, and fails at the first finding of its allocator.
+fn audit(pipelines: &[&str]) {
     let data = Folder(fresh_dir());
     let findings = data.0.join("audit");
 
@@ -92,7 +112,7 @@ fn no_long_request_takes_memory_without_asking() {
     subscriber.call("PSUBSCRIBE news*");
     let mut client = node.client();
 
-    for pipeline in PIPELINES {
+    for pipeline in pipelines {
         for name in ["a", "b", "c"] {
             run(&mut client, &pipeline.replace('@', name));
         }

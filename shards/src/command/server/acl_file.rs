@@ -32,25 +32,29 @@ fn acl_file(c: &Context<'_>) -> Result<PathBuf, CommandError> {
 /// The estimated memory that ACL LOAD takes on all shards, each of which reads and parses the file.
 /// It is 0 for a small file, since that must be able to revoke rights on a full node.
 pub(in crate::command) fn load_bytes(shard: &Shard, node: &dyn NodeApi) -> usize {
-    /// The memory that a shard may take for a small file.
-    const SMALL_BYTES: usize = 128 << 10;
+    /// The memory that each shard may take for a small file, however many shards there are.
+    const MIN_SMALL_BYTES: usize = 128 << 10;
 
     let server = shard.settings.redis_server.as_ref();
     let Some(path) = server.and_then(|it| it.acl_file.as_ref()) else { return 0 };
     let shards = usize::from(shard.partition.shards());
 
+    // Half a unit is the reserve of the commands that run on a full node.
+    let small_bytes = MIN_SMALL_BYTES.max(room::unit() / 2 / shards);
+
+    // A file whose text alone does not fit is not even read.
     let file_bytes = node.file_bytes(path).unwrap_or(0).min(MAX_FILE_BYTES as u64) as usize;
-    if file_bytes > SMALL_BYTES && !room::has(Need::Buffer, file_bytes) {
+    if file_bytes > small_bytes && !room::has(Need::Buffer, file_bytes) {
         return shards * TEXT_COPIES * file_bytes;
     }
 
     // The command itself reports an unreadable file.
     let bytes = node.read_file(path).map_or(0, |text| parsed_bytes(&text));
-    if bytes > SMALL_BYTES { shards * bytes } else { 0 }
+    if bytes > small_bytes { shards * bytes } else { 0 }
 }
 
 /// The estimated memory of one shard's users from the `text` of an ACL file.
-fn parsed_bytes(text: &[u8]) -> usize {
+pub(in crate::command) fn parsed_bytes(text: &[u8]) -> usize {
     /// The memory of a user or a further selector, which has a flag for each command.
     const SELECTOR_BYTES: usize = 1_536;
     /// The memory of a password, of which each copy is a hash in hexadecimal digits.

@@ -81,6 +81,16 @@ fn a_write_without_room_for_copies_of_its_name_changes_nothing() {
 }
 
 #[test]
+fn a_move_asks_for_the_copies_of_its_names() {
+    let mut client = client_with_long_name();
+    run(&mut client, "DEL NAME; RPUSH NAME a");
+    let mut rpoplpush = || run(&mut client, "RPOPLPUSH NAME other");
+
+    assert!(with_source(|| room_for(4), &mut rpoplpush).starts_with("-OOM"));
+    assert_eq!(with_source(|| room_for(20), &mut rpoplpush), "$1 a");
+}
+
+#[test]
 fn the_copies_of_a_transaction_add_up() {
     let mut client = client_with_long_name();
 

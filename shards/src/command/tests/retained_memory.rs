@@ -212,6 +212,16 @@ fn only_a_small_acl_file_is_loaded_without_room() {
 }
 
 #[test]
+fn a_file_of_hundreds_of_users_revokes_rights_without_room() {
+    let (mut client, path) = client_with_acl_file("modest", 250, ">secret ~cache:* +get");
+    client.run_line("ACL SETUSER ann on");
+
+    assert_eq!(with_source(no_room, || client.run_line("ACL LOAD")), "+OK");
+    assert!(!client.run_line("ACL USERS").contains("ann"));
+    std::fs::remove_file(path).unwrap();
+}
+
+#[test]
 fn acl_load_asks_for_its_memory_but_not_for_much_more() {
     let many = |rule: fn(usize) -> String| (0..50).map(rule).collect::<Vec<_>>().join(" ");
     let files = [
@@ -227,7 +237,7 @@ fn acl_load_asks_for_its_memory_but_not_for_much_more() {
         let recorder = Recorder::new(ShardId(0));
         client.shard.store.record_changes(recorder, SlotId::FIRST..=SlotId::LAST);
 
-        let asked = server::acl_file::load_bytes(&client.shard, &Alone::default());
+        let asked = server::acl_file::parsed_bytes(&std::fs::read(&path).unwrap());
         let peak = peak_growth(|| assert_eq!(client.run_line("ACL LOAD"), "+OK"));
         std::fs::remove_file(path).unwrap();
 

@@ -2,13 +2,15 @@
 //!
 //! A record cannot divide an element. A snapshot, a start and a resync therefore hold copies of it,
 //! for which the node must keep room. A snapshot visits every element, so it forgets removed ones.
-//! The long name of a key counts as an element, and needs further room for the key's removal.
+//! The long name of a key counts as an element while the key exists.
 
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use base::room::{self, Need};
+
+use super::name_lengths;
 
 /// The copies of a key's name that one change makes, for the journal, replicas and notifications.
 pub const NAME_COPIES: usize = 6;
@@ -21,49 +23,30 @@ pub static LONGEST_ELEMENT: LongestElement = LongestElement::new();
 /// The type of [`LONGEST_ELEMENT`].
 #[derive(Debug)]
 pub struct LongestElement {
-    elements: MaxLength,
-    names: MaxLength,
-}
-
-#[derive(Debug)]
-struct MaxLength {
-    /// The maximum since the latest snapshot began.
+    /// The longest element since the latest snapshot began.
     recent: AtomicUsize,
-    /// The maximum before that, until a snapshot is complete.
+    /// The longest element before that, until a snapshot is complete.
     earlier: AtomicUsize,
-}
-
-impl MaxLength {
-    const fn new() -> Self {
-        Self { recent: AtomicUsize::new(0), earlier: AtomicUsize::new(0) }
-    }
-
-    fn get(&self) -> usize {
-        self.recent.load(Relaxed).max(self.earlier.load(Relaxed))
-    }
-
-    #[inline]
-    fn note(&self, len: usize) {
-        // The shards share this cache line, so it is rarely written.
-        if len > self.recent.load(Relaxed) {
-            self.recent.fetch_max(len, Relaxed);
-        }
-    }
 }
 
 impl LongestElement {
     const fn new() -> Self {
-        Self { elements: MaxLength::new(), names: MaxLength::new() }
+        Self { recent: AtomicUsize::new(0), earlier: AtomicUsize::new(0) }
     }
 
     /// The length in bytes. Elements that are shorter than 255 bytes do not count.
     pub fn bytes(&self) -> usize {
-        self.elements.get().max(self.names.get())
+        self.element_bytes().max(self.name_bytes())
     }
 
-    /// The length of the longest name of a key. Names that lie within their entries do not count.
+    /// The length of the longest name of an existing key, or 0 if all names are short.
+    #[inline]
     pub fn name_bytes(&self) -> usize {
-        self.names.get()
+        name_lengths::longest()
+    }
+
+    fn element_bytes(&self) -> usize {
+        self.recent.load(Relaxed).max(self.earlier.load(Relaxed))
     }
 
     /// How many records with such an element a queue may hold now, from 1 to `max`.
@@ -73,36 +56,29 @@ impl LongestElement {
 
     /// How many elements one record may hold now, from 1 to `max`. They share the key's name.
     pub(crate) fn affordable_items(&self, max: usize) -> usize {
-        affordable_copies(self.elements.get(), max)
+        affordable_copies(self.element_bytes(), max)
     }
 
     /// Forgets elements that must have been removed, since all keys together take only `key_bytes`.
     pub fn limit_to(&self, key_bytes: usize) {
-        for length in [&self.elements, &self.names] {
-            length.recent.fetch_min(key_bytes, Relaxed);
-            length.earlier.fetch_min(key_bytes, Relaxed);
-        }
+        self.recent.fetch_min(key_bytes, Relaxed);
+        self.earlier.fetch_min(key_bytes, Relaxed);
     }
 
     #[inline]
     pub(super) fn note(&self, len: usize) {
-        self.elements.note(len);
-    }
-
-    #[inline]
-    pub(crate) fn note_name(&self, len: usize) {
-        self.names.note(len);
-    }
-
-    pub(crate) fn begin_snapshot(&self) {
-        for length in [&self.elements, &self.names] {
-            length.earlier.fetch_max(length.recent.swap(0, Relaxed), Relaxed);
+        // The shards share this cache line, so it is rarely written.
+        if len > self.recent.load(Relaxed) {
+            self.recent.fetch_max(len, Relaxed);
         }
     }
 
+    pub(crate) fn begin_snapshot(&self) {
+        self.earlier.fetch_max(self.recent.swap(0, Relaxed), Relaxed);
+    }
+
     pub(crate) fn complete_snapshot(&self) {
-        self.elements.earlier.store(0, Relaxed);
-        self.names.earlier.store(0, Relaxed);
+        self.earlier.store(0, Relaxed);
     }
 }
 
@@ -122,28 +98,24 @@ mod tests {
         for _ in ["fails", "succeeds"] {
             longest.begin_snapshot();
             longest.note(500);
-            assert_eq!(longest.bytes(), 9_000);
+            assert_eq!(longest.element_bytes(), 9_000);
         }
 
         longest.complete_snapshot();
-        assert_eq!(longest.bytes(), 500);
+        assert_eq!(longest.element_bytes(), 500);
     }
 
     #[test]
     fn a_long_name_limits_the_records_of_a_queue_but_not_the_items_of_a_record() {
         let longest = LongestElement::new();
-        longest.note_name(1 << 40);
+        let _name = name_lengths::TrackedName::new(10_000);
 
         let source = || {
-            Some(room::Room { free: 1 << 40, unit: 1, has_mostly_keys: true, kept_for_copies: 0 })
+            Some(room::Room { free: 10_000, unit: 1, has_mostly_keys: true, kept_for_copies: 0 })
         };
         let counts =
             room::with_source(source, || [longest.affordable(8), longest.affordable_items(8)]);
-        assert_eq!(counts, [1, 8]);
 
-        longest.begin_snapshot();
-        assert_eq!(longest.name_bytes(), 1 << 40);
-        longest.complete_snapshot();
-        assert_eq!(longest.bytes(), 0);
+        assert_eq!(counts, [1, 8]);
     }
 }

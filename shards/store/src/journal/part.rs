@@ -27,8 +27,9 @@ use crate::store::{
 const PIECE_BYTES: usize = 1 << 20;
 /// Size up to which a record of a hash takes further changes of its kind.
 const JOINED_BYTES: usize = 16 << 10;
-/// Length of a key's name from which the changes of any collection share records.
-const LONG_NAME_BYTES: usize = 128;
+/// Length of a key's name from which the changes of any collection share a record, until its items are
+/// as long as the name.
+const MIN_JOINED_NAME_BYTES: usize = 128;
 
 /// The kind of an incremental change to a collection in a journal record. Each variant describes
 /// how the record's payload items are encoded.
@@ -207,12 +208,23 @@ impl PartLog<'_> {
         finish(self.out, start);
     }
 
+    /// Undoes the latest change, before which the output had `len` bytes.
+    pub(crate) fn undo(&mut self, len: usize) {
+        self.out.truncate(len);
+
+        // A change that has joined a record has also raised the length in its header.
+        if let Some(last) = self.last.take().filter(|last| last.start < len) {
+            finish(self.out, last.start);
+        }
+    }
+
     /// The fields of one command share a record, since a replay repacks a small hash for each record.
     /// So do the changes of a key with a long name, which each record repeats.
     fn may_join(&self, last: LastRecord, part: Part) -> bool {
         let record_bytes = self.out.len() - last.start;
         let is_of_hash = matches!(part, Part::FieldsSet | Part::FieldsRemoved | Part::FieldsExpire);
-        let is_mostly_name = self.key.len() >= LONG_NAME_BYTES && record_bytes < 2 * self.key.len();
+        let is_mostly_name =
+            self.key.len() >= MIN_JOINED_NAME_BYTES && record_bytes < 2 * self.key.len();
 
         part == last.part && (is_of_hash && record_bytes < JOINED_BYTES || is_mostly_name)
     }

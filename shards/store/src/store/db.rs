@@ -503,8 +503,7 @@ impl Db {
     fn key_blob(&mut self, key: &[u8]) -> Result<u32, OutOfMemory> {
         let mut builder = BlobBuilder::new(key.len(), self.memory.clone())?;
         builder.extend(key);
-        crate::journal::LONGEST_ELEMENT.note_name(key.len());
-        Ok(self.large_values.put(HeldValue::Blob(builder.freeze())))
+        Ok(self.large_values.put(HeldValue::Blob(builder.freeze_name())))
     }
 
     pub(super) fn remove(&mut self, key: Key<'_>) -> bool {

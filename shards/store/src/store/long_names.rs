@@ -3,19 +3,19 @@
 #![forbid(unsafe_code)]
 
 use base::ids::DbId;
-use base::room;
+use base::room::{self, Need, STEP_BYTES};
 
 use super::db::Db;
 use super::entry::Entry;
 use super::memory::blob::Blob;
 use super::memory::slab::SlabPtr;
 use super::{KeyHash, Store};
-use crate::journal::NAME_COPIES;
+use crate::journal::{LONGEST_ELEMENT, NAME_COPIES};
 
 impl Db {
     /// The length of an entry's name if that is stored outside the entry, or else 0.
     #[inline]
-    pub(super) fn long_name_bytes(&self, entry: Entry<'_>) -> usize {
+    pub(super) fn external_name_bytes(&self, entry: Entry<'_>) -> usize {
         let name = entry.key().err().and_then(|number| self.large_values.blob(number));
 
         name.map_or(0, Blob::len)
@@ -29,24 +29,40 @@ impl Store {
         self.recorder.is_some() || self.changes.is_some() || !self.dumps.is_empty()
     }
 
-    /// Whether the node has room for the copies that the removal of the key at `ptr` makes of its name.
+    /// Claims the room for the copies that the removal of the key at `ptr` makes of its name.
+    #[inline]
+    pub(super) fn claim_for_removal(&self, db: DbId, at: KeyHash, ptr: SlabPtr) -> bool {
+        let bytes = self.removal_bytes(db, at, ptr);
+
+        bytes < STEP_BYTES || room::with_reserve(|| room::raise_claim(Need::Work, bytes))
+    }
+
+    /// Whether [`Self::claim_for_removal`] would succeed now.
+    #[inline]
     pub(super) fn has_room_to_remove(&self, db: DbId, at: KeyHash, ptr: SlabPtr) -> bool {
-        if !self.copies_removed_names() {
-            return true;
+        let bytes = self.removal_bytes(db, at, ptr);
+
+        bytes < STEP_BYTES || room::with_reserve(|| room::has(Need::Work, bytes))
+    }
+
+    fn removal_bytes(&self, db: DbId, at: KeyHash, ptr: SlabPtr) -> usize {
+        // A node without long names is spared the lookup.
+        if LONGEST_ELEMENT.name_bytes() == 0 || !self.copies_removed_names() {
+            return 0;
         }
 
         let content = self.db(db, at.slot);
         let mut name_bytes = 0;
-        content.look(at, ptr, |entry| name_bytes = content.long_name_bytes(entry));
+        content.look(at, ptr, |entry| name_bytes = content.external_name_bytes(entry));
         if name_bytes == 0 {
-            return true;
+            return 0;
         }
 
         // The notifications of earlier removals have not been copied yet.
         let pending: usize = self.changes.iter().flatten().map(|change| change.key.len()).sum();
-        let bytes = name_bytes + NAME_COPIES * (name_bytes + pending);
 
-        bytes < room::STEP_BYTES || room::with_reserve(|| room::take(bytes))
+        // `name_at` makes one more copy, since the name must outlive its entry.
+        name_bytes + NAME_COPIES * (name_bytes + pending)
     }
 }
 
@@ -116,5 +132,37 @@ mod tests {
             assert_eq!((evicted, store.len(DbId(0))), (1, left));
             assert_eq!(store.take_changes().len(), 1);
         }
+    }
+
+    #[test]
+    fn a_key_whose_name_does_not_fit_is_no_candidate_for_eviction() {
+        let no_room = || Some(Room { free: 0, unit: 1, has_mostly_keys: true, kept_for_copies: 0 });
+
+        for policy in [EvictionPolicy::AllKeysLru, EvictionPolicy::AllKeysAdaptive] {
+            let mut store = store_with_long_names();
+            let now = at_ms(100_000);
+            let warm = store.hasher().key(b"warm");
+            store.set(DbId(0), warm, NewValue::Bytes(b"v"), Expiry::Never, now).unwrap();
+
+            room::with_source(no_room, || {
+                // Other shards defer to a published candidate, so each one must be evictable.
+                for _ in 0..100 {
+                    if store.find_candidate(policy, 5, now).is_some() {
+                        assert!(store.evict_candidate(), "{policy:?}");
+                    }
+                }
+            });
+
+            assert_eq!(store.len(DbId(0)), 3, "{policy:?}");
+        }
+    }
+
+    #[test]
+    fn random_key_removes_expired_keys_as_their_notifications_fit() {
+        let mut store = store_with_long_names();
+
+        room::with_source(room_for_one_removal, || store.random_key(DbId(0), at_ms(3_000)));
+
+        assert_eq!(store.len(DbId(0)), 2);
     }
 }

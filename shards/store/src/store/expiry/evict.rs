@@ -217,7 +217,7 @@ impl Store {
 
         let is_random =
             matches!(policy, EvictionPolicy::AllKeysRandom | EvictionPolicy::VolatileRandom);
-        self.eviction_pool.kept.last().map(|best| if is_random { 1 } else { best.score })
+        self.best_candidate().map(|best| if is_random { 1 } else { best.score })
     }
 
     /// Returns only the recency of the best candidate as its score, because the priorities of
@@ -228,7 +228,21 @@ impl Store {
             self.sample_adaptively(samples * ADAPTIVE_SAMPLES, now);
         }
 
-        self.eviction_pool.kept.last().map(|best| u64::from(best.score as u32))
+        self.best_candidate().map(|best| u64::from(best.score as u32))
+    }
+
+    /// The best candidate whose name there is room to copy. Better ones are dropped, since other shards
+    /// would wait for their eviction.
+    fn best_candidate(&mut self) -> Option<EvictionCandidate> {
+        loop {
+            let best = *self.eviction_pool.kept.last()?;
+            if self.has_room_to_remove(best.db, best.at, best.ptr) {
+                return Some(best);
+            }
+
+            self.eviction_pool.kept.pop();
+            self.drop_outdated_candidates();
+        }
     }
 
     /// Samples one database, chosen in proportion to its keys, so that all keys age equally fast.
@@ -327,7 +341,7 @@ impl Store {
     /// if the copies of the key's name do not fit.
     pub fn evict_candidate(&mut self) -> bool {
         let Some(best) = self.eviction_pool.kept.pop() else { return false };
-        if !self.has_room_to_remove(best.db, best.at, best.ptr) {
+        if !self.claim_for_removal(best.db, best.at, best.ptr) {
             return false;
         }
 

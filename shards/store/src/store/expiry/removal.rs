@@ -14,6 +14,8 @@ use crate::store::{KeyHash, Store};
 
 /// Maximum time between two checks of an expired key that an operation is still using.
 const MAX_PINNED_DELAY_MS: u64 = 64;
+/// Time between two attempts to remove an expired key whose name there is no room to copy.
+const NO_ROOM_DELAY_MS: u64 = 64;
 
 impl Store {
     /// Checks the keys of the hints that are due, until `budget` is used up.
@@ -106,9 +108,13 @@ impl Store {
         }
         let now = self.clock_of(key.slot).min(pace.now);
         // Removing a part of an unfinished value would make a dump copy its remainder in one step.
-        if deadline > now || self.is_being_dumped(key) || !self.has_room_to_remove(db, key, ptr) {
+        if deadline > now || self.is_being_dumped(key) {
             return Some(UnixMs(pace.now.0 + pace.pause_ms.min(MAX_PINNED_DELAY_MS)));
         }
+        if !self.claim_for_removal(db, key, ptr) {
+            return Some(UnixMs(pace.now.0 + NO_ROOM_DELAY_MS));
+        }
+
         let (due, next) = self.expire_at(db, key, ptr, now);
         if let Due::Parts(count) = due {
             *budget = budget.saturating_sub(count);

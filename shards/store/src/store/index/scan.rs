@@ -186,7 +186,9 @@ impl Store {
         });
         due.retain(|_| !self.keeps_expired);
         for (at, ptr) in due {
-            self.expire_at(db, at, ptr, unix);
+            if self.claim_for_removal(db, at, ptr) {
+                self.expire_at(db, at, ptr, unix);
+            }
         }
         (met, next)
     }

@@ -24,6 +24,7 @@ use super::blob_account::{BlobAccount, DeadMapping};
 use super::mmap::Mapping;
 use super::remote_blob::{ExportedBlob, ImportedBlob, ReleaseQueue};
 use super::spare_mappings::Loan;
+use crate::journal::TrackedName;
 use crate::pace;
 use crate::store::{BlobSource, MAX_VALUE_BYTES, OutOfMemory};
 
@@ -222,6 +223,8 @@ struct Own {
     /// The memory account to charge, instead of `creator`'s, once the value has moved to another
     /// shard and no key there refers to it any more.
     last_store: OnceLock<Arc<BlobAccount>>,
+    /// Set if the blob is the long name of a key.
+    name: Option<TrackedName>,
 }
 
 const _: () = {
@@ -233,7 +236,13 @@ impl Own {
     fn new(storage: Storage, memory: &Memory) -> Self {
         let creator = memory.loose_blobs.account.clone();
         creator.reuse(storage.heap_bytes());
-        Self { storage, entry_refs: AtomicU32::new(0), creator, last_store: OnceLock::new() }
+        Self {
+            storage,
+            entry_refs: AtomicU32::new(0),
+            creator,
+            last_store: OnceLock::new(),
+            name: None,
+        }
     }
 
     /// The memory account that is charged for the value while no key holds it.
@@ -559,6 +568,12 @@ impl BlobBuilder {
         let len = self.own.storage.len() + n;
         self.own.storage.resize(len);
         self.own.account().grow(n);
+    }
+
+    /// Like [`Self::freeze`], for the name of a key. The node keeps room for its copies while it exists.
+    pub(in crate::store) fn freeze_name(mut self) -> Blob {
+        self.own.name = TrackedName::new(self.own.storage.len());
+        self.freeze()
     }
 
     /// Finishes writing and returns the blob.

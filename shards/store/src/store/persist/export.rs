@@ -151,10 +151,7 @@ impl Store {
                 let elsewhere = seen.entry.value().err().map(|number| db.large_values.get(number));
                 let (bytes, is_large) = strings.weigh(elsewhere);
 
-                let name_bytes = db.long_name_bytes(seen.entry);
-                crate::journal::LONGEST_ELEMENT.note_name(name_bytes);
-
-                let total = seen.entry.size() + name_bytes + bytes;
+                let total = seen.entry.size() + db.external_name_bytes(seen.entry) + bytes;
                 visit(ScanCursor(seen.at.short()), total, is_large);
             });
         }

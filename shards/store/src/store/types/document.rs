@@ -342,7 +342,7 @@ impl Change<'_, Document> {
         self.note(Part::JsonEdited, |out| edit.encode(location, out));
         let applied = self.value.apply(location, edit);
         if let (None, Some((log, start))) = (applied, self.log.as_mut().zip(start)) {
-            log.out.truncate(start);
+            log.undo(start);
         }
         self.changed |= applied.is_some();
         applied
@@ -364,7 +364,14 @@ impl Change<'_, Document> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use base::ids::{DbId, ShardId, SlotId};
+    use base::time::{Nanos, Now};
+
     use super::*;
+    use crate::journal::{Record, Recorder};
+    use crate::store::{Packing, Store, StoreConfig};
 
     #[test]
     #[ignore = "ci: slow"]
@@ -388,5 +395,48 @@ mod tests {
         }
         let steps = (0..100).take_while(|_| document.free_step()).count();
         assert!((1..10).contains(&steps), "{steps}");
+    }
+
+    /// The journaled items of setting a number at each of the `locations`, in a key with a long name.
+    fn journaled_items(locations: &[&[u32]]) -> Vec<u8> {
+        let mut store = Store::new(StoreConfig { databases: 1, seed: 7, stats: Arc::default() });
+        store.record_changes(Recorder::new(ShardId(0)), SlotId::FIRST..=SlotId::LAST);
+
+        let key = store.hasher().key(&[b'n'; 128]);
+        let now = Now { mono: Nanos(0), wall_us: 0 };
+        let edit = |document: &mut Change<'_, Document>| {
+            for location in locations {
+                let applied = document.edit(location, Edit::Set(Json::parse(b"1").unwrap()));
+                assert_eq!(applied.is_some(), location.is_empty());
+            }
+
+            document.log.as_ref().unwrap().out.clone()
+        };
+        let journal = store.change(DbId(0), key, &Packing::default(), now, edit).unwrap();
+
+        let mut rest = &journal[..];
+        let mut all_items = Vec::new();
+        while let Some(record) = Record::next(&mut rest).unwrap() {
+            let Record::Part { items, .. } = record else { panic!("{record:?}") };
+            all_items.extend_from_slice(items);
+        }
+
+        all_items
+    }
+
+    #[test]
+    fn a_failed_edit_leaves_no_trace_in_the_journal() {
+        const ROOT: &[u32] = &[];
+        const MISSING_CHILD: &[u32] = &[9];
+
+        let expected = journaled_items(&[ROOT; 2]);
+        assert!(!expected.is_empty());
+
+        for position in 0..=2 {
+            let mut locations = vec![ROOT; 2];
+            locations.insert(position, MISSING_CHILD);
+
+            assert_eq!(journaled_items(&locations), expected, "{position}");
+        }
     }
 }
