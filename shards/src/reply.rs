@@ -26,6 +26,11 @@ pub(crate) fn small_work_bytes() -> usize {
     room::unit() / 4
 }
 
+/// Whether `bytes` fit into the room of work and its [reserve](room::with_reserve). Claims do not count.
+fn fits_reserve(bytes: usize) -> bool {
+    room::current().is_none_or(|it| it.above(Need::Work) + (it.unit / 2) as i64 >= bytes as i64)
+}
+
 /// Who reads a [`Reply`]. A script copies it into Lua, which takes memory once more.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Recipient {
@@ -41,7 +46,13 @@ pub enum Recipient {
 impl Recipient {
     /// Whether work that adds `total_bytes` in all may allocate `bytes` without room.
     pub(crate) fn may_overdraw(self, total_bytes: usize, bytes: usize) -> bool {
-        total_bytes <= small_work_bytes() || self.may_complete(total_bytes, bytes)
+        self.admits_small_work(total_bytes, bytes) || self.may_complete(total_bytes, bytes)
+    }
+
+    /// Like [`Self::may_overdraw`], for at most [`small_work_bytes`]. A script that has not written
+    /// stops at the end of the reserve: what it frees stays resident until a trim, on each shard.
+    pub(crate) fn admits_small_work(self, total_bytes: usize, bytes: usize) -> bool {
+        total_bytes <= small_work_bytes() && (self != Self::Script || fits_reserve(bytes))
     }
 
     /// Like [`Self::may_overdraw`], for the whole unit that a script may add once it has written. Those

@@ -16,7 +16,7 @@ use mlua::{Lua, ffi, lua_State};
 
 use super::engine::{NO_MEMORY, current, note_lack_of_room, recipient};
 use super::{large_result, steps};
-use crate::reply::{Recipient, small_work_bytes};
+use crate::reply::Recipient;
 
 /// Estimated cost of a call to the system's allocator.
 const ALLOCATION_STEPS: usize = 12;
@@ -145,7 +145,7 @@ impl Drop for BlockCache {
 
 impl FreeLists {
     /// Asks for room for an allocation of `bytes`, which has used up the credit. A script that has
-    /// added little always gets it.
+    /// written, and added little, always gets it.
     #[cold]
     fn renew_credit(&mut self, bytes: usize) -> bool {
         let wanted = self.credit.unsigned_abs().saturating_add(STEP_BYTES);
@@ -155,7 +155,7 @@ impl FreeLists {
         let ask = if bytes > STEP_BYTES { room::raise_claim } else { room::has };
         let need = if large_result::is_returning() { Need::Completion } else { Need::Work };
         let mut has_room = ask(need, wanted)
-            || total <= small_work_bytes()
+            || recipient.admits_small_work(total, wanted)
             || recipient.may_complete(total - self.granted_before_write, wanted);
 
         // The elements that the script has removed may still occupy the heap.

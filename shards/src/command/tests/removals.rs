@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use base::room::{Room, with_source};
+use base::room::{Room, Source, with_source};
 
 use super::*;
 use crate::reply::Recipient;
@@ -182,6 +182,24 @@ fn only_a_small_script_takes_the_last_unit() {
     let may_add = |bytes| Recipient::WritingScript.may_overdraw(bytes, bytes);
 
     assert_eq!(with_source(|| room_of(UNIT), || [UNIT / 4, UNIT / 2].map(may_add)), [true, false]);
+}
+
+#[test]
+fn a_small_script_that_has_not_written_stops_at_the_end_of_the_reserve() {
+    let scripts = ["return #('x'):rep(1e5)", "return #redis.call('lrange', KEYS[1], 0, -1)"];
+
+    for script in scripts.map(eval) {
+        let run = |source: Source| {
+            let mut client = full_queue(14, 10_000);
+            with_source(source, || client.run_atomically(&script))
+        };
+
+        let admitted = run(|| room_of(2 * UNIT));
+        assert!(admitted.starts_with("*1 :"), "{admitted}");
+
+        let refused = run(|| room_of(UNIT));
+        assert!(refused.contains("memory"), "{refused}");
+    }
 }
 
 #[test]

@@ -16,7 +16,7 @@ use crate::store::db::Db;
 use crate::store::entry::Entry;
 use crate::store::index::TagBound;
 use crate::store::index::leaf::TAG_BITS;
-use crate::store::{KeyHash, ScanCursor, Store};
+use crate::store::{KeyHash, OutOfMemory, ScanCursor, Store};
 
 /// Change in used memory, in bytes, that triggers a fragmentation check before the regular one
 /// every second.
@@ -142,7 +142,12 @@ impl Db {
                 }
             });
             for (at, ptr) in to_move.drain(..) {
-                let copied = self.relocate(at, ptr);
+                let Ok(copied) = self.relocate(at, ptr) else {
+                    // The next pass is smaller, and can use the gaps that this one has left.
+                    self.compaction = None;
+                    self.slab.end_draining();
+                    return false;
+                };
                 crate::pace::lookup();
                 crate::pace::bytes(copied);
                 left = left.saturating_sub(copied >> 8);
@@ -155,29 +160,100 @@ impl Db {
         self.compaction.is_some() || self.slab.end_draining()
     }
 
-    /// Moves an entry to a new allocation and returns its size. If memory is exhausted, the entry
-    /// stays.
-    fn relocate(&mut self, at: KeyHash, old: SlabPtr) -> usize {
-        let Some(found) = self.index.find(&self.slab, at, |ptr| ptr == old) else { return 0 };
+    /// Moves an entry to a new allocation and returns its size. Without room, the entry stays.
+    fn relocate(&mut self, at: KeyHash, old: SlabPtr) -> Result<usize, OutOfMemory> {
+        let Some(found) = self.index.find(&self.slab, at, |ptr| ptr == old) else { return Ok(0) };
         let entry = Entry::read(&self.slab, old);
         let (class, size) = (entry.class(), entry.size());
-        let Ok(new) = self.slab.allocate(class) else { return 0 };
+        if !self.slab.has_room_to_move(class) {
+            return Err(OutOfMemory);
+        }
+
+        let new = self.slab.allocate(class)?;
         self.scratch.clear();
         self.scratch.extend_from_slice(self.slab.bytes(old, size));
         self.slab.bytes_mut(new, size).copy_from_slice(&self.scratch);
         self.index.replace(&mut self.slab, at, found, new);
         self.slab.free(old, class);
         self.memory.note_move();
-        size
+        Ok(size)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use base::ids::{DbId, SlotId};
-    use base::time::Now;
+    use base::room::{self, Room};
+    use base::time::{Nanos, Now};
 
     use crate::store::{EvictionPolicy, Expiry, NewValue, NextTick, Store, StoreConfig};
+
+    const UNIT: u64 = 2 << 20;
+
+    fn room_of(free: u64) -> Option<Room> {
+        Some(Room { free, unit: UNIT, has_mostly_keys: true, kept_for_copies: 0 })
+    }
+
+    /// A store of 8 MiB from which every other key has been removed.
+    fn half_empty_store() -> Store {
+        let mut store = Store::new(StoreConfig { databases: 1, seed: 7, stats: <_>::default() });
+        let hasher = store.hasher();
+        let names = || (0..2_000_u32).map(u32::to_le_bytes);
+
+        for name in names() {
+            let value = NewValue::Bytes(&[7; 4_000]);
+            store.set(DbId(0), hasher.key(&name), value, Expiry::Never, Now::default()).unwrap();
+        }
+        for name in names().step_by(2) {
+            store.remove(DbId(0), hasher.key(&name), Now::default());
+        }
+        store
+    }
+
+    fn mapped_bytes(store: &Store) -> usize {
+        store.db(DbId(0), SlotId::FIRST).slab.mapped()
+    }
+
+    /// Ticks until the store is idle at `second`. Returns the peak of its mapped bytes.
+    fn compact(store: &mut Store, second: u64) -> usize {
+        let now = Now { mono: Nanos(second * Nanos::SECOND.0), ..Now::default() };
+        let mut peak = 0;
+
+        while store.tick(now, 256) == NextTick::Soon {
+            peak = peak.max(mapped_bytes(store));
+        }
+        peak.max(mapped_bytes(store))
+    }
+
+    #[test]
+    fn without_room_compaction_takes_no_new_page() {
+        let mut store = half_empty_store();
+        let hasher = store.hasher();
+
+        // Values of another size, which the gaps cannot take, in a segment that they do not fill.
+        for name in (2_000..2_400_u32).map(u32::to_le_bytes) {
+            let value = NewValue::Bytes(&[8; 1_000]);
+            store.set(DbId(0), hasher.key(&name), value, Expiry::Never, Now::default()).unwrap();
+        }
+        let before = mapped_bytes(&store);
+
+        let peak = room::with_source(|| room_of(UNIT), || compact(&mut store, 0));
+        assert_eq!(peak, before);
+
+        room::with_source(|| room_of(2 * UNIT), || compact(&mut store, 1));
+        assert!(mapped_bytes(&store) < before, "the reserve is enough to go on");
+        assert_eq!(store.len(DbId(0)), 1_400);
+    }
+
+    #[test]
+    fn a_node_that_refuses_all_work_still_compacts() {
+        let mut store = half_empty_store();
+        let before = mapped_bytes(&store);
+
+        room::with_source(|| room_of(2 * UNIT - 1), || compact(&mut store, 0));
+
+        assert!(mapped_bytes(&store) <= before - (2 << 20), "{}", mapped_bytes(&store));
+    }
 
     #[test]
     #[ignore = "ci: slow"]

@@ -186,14 +186,18 @@ impl Store {
         let Some(slice_bytes) = state.slice_bytes else { return false };
         let Some(pass) = &mut state.pass else { return false };
 
+        // Without room the slice ends early, so that a trim returns the pages of the originals.
+        let lacks_room = !self.memory.has_room_to_compact(STEP_BYTES + MAX_COPIED_BYTES);
+
         pass.steps += 1;
-        if pass.is_freeing {
+        if pass.is_freeing || lacks_room {
             pass.free_step();
         } else {
             pass.copy_step(&mut self.dbs);
         }
 
-        if pass.originals.is_empty() && (pass.is_at_end || pass.copied_bytes >= slice_bytes) {
+        let is_complete = pass.is_at_end || pass.copied_bytes >= slice_bytes;
+        if pass.originals.is_empty() && (is_complete || lacks_room) {
             let pause = Nanos(pass.steps * PAUSE_PER_STEP.0).max(TRIM_DELAY);
             if pass.copied_bytes >= MIN_FREED_BYTES {
                 self.stats.is_trim_urgent.store(true, Ordering::Relaxed);
@@ -213,6 +217,7 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use base::ids::DbId;
+    use base::room::{self, Room};
 
     use super::*;
     use crate::store::types::stream::{
@@ -300,6 +305,23 @@ mod tests {
         let mut store = changed_store();
         store.stats.is_heap_fragmented.store(true, Ordering::Relaxed);
         assert_eq!(run(&mut store), u64::from(MAX_PASSES));
+    }
+
+    #[test]
+    fn a_pass_waits_while_there_is_no_room_for_copies() {
+        let full =
+            || Some(Room { free: 0, unit: 2 << 20, has_mostly_keys: true, kept_for_copies: 0 });
+        let mut store = Store::new(StoreConfig { databases: 1, seed: 7, stats: <_>::default() });
+        extend(&mut store, 0, 0..60);
+        let address = address_of_first_element(&store);
+
+        store.defrag.heap.passes_left = 1;
+        store.stats.is_heap_fragmented.store(true, Ordering::Relaxed);
+        room::with_source(full, || while store.tick(Now::default(), 256) == NextTick::Soon {});
+        assert_eq!(address_of_first_element(&store), address);
+
+        assert_eq!(run(&mut store), 1);
+        assert_ne!(address_of_first_element(&store), address);
     }
 
     #[test]

@@ -23,6 +23,7 @@ mod spare_ranges;
 
 use std::cell::{Cell, RefCell};
 
+use base::room::{self, Need};
 use base::time::Nanos;
 
 use super::OutOfMemory;
@@ -83,6 +84,12 @@ impl Memory {
 
     pub(super) fn is_filling(&self) -> bool {
         self.filling.get()
+    }
+
+    /// Whether compaction may take `bytes` of new memory for its copies. Like DEL, it may use the
+    /// reserve. Loading has the node to itself, and cannot go on without compaction.
+    pub(super) fn has_room_to_compact(&self, bytes: usize) -> bool {
+        self.is_filling() || room::with_reserve(|| room::has(Need::Work, bytes))
     }
 
     /// Makes the next `requests` allocations fail.

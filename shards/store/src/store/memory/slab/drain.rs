@@ -3,8 +3,11 @@
 
 #![forbid(unsafe_code)]
 
+use base::room::{self, Need};
+
 use super::{
-    ALL_PAGES, GRANULE, NO_PAGE, PAGE_BYTES, PAGE_PLACES, PAGES, Page, SEGMENT_BYTES, Slab, SlabPtr,
+    ALL_PAGES, GRANULE, NO_PAGE, PAGE_BYTES, PAGE_PLACES, PAGES, Page, SEGMENT_BYTES, SizeClass,
+    Slab, SlabPtr,
 };
 
 /// Bytes that a compaction pass may copy even in a small slab.
@@ -39,11 +42,25 @@ impl Slab {
         self.segments[ptr.segment()].is_draining
     }
 
+    /// Whether compaction may allocate a block of `class`. A gap takes no room, but an untouched page does.
+    pub(in crate::store) fn has_room_to_move(&self, class: SizeClass) -> bool {
+        self.partial[class.index()] != NO_PAGE
+            || self.next_free_page().is_some_and(|page| page.fresh > 0)
+            || self.memory.has_room_to_compact(PAGE_BYTES)
+    }
+
+    /// The page that `take_page` would take without a new segment.
+    fn next_free_page(&self) -> Option<&Page> {
+        let segment = &self.segments[*self.non_full.first()? as usize];
+
+        segment.pages.get(segment.free.trailing_zeros() as usize)
+    }
+
     /// Marks the sparsest segments to be emptied by compaction, if enough memory is wasted. Returns
     /// whether any segment was marked.
     pub(in crate::store) fn begin_draining(&mut self) -> bool {
         let waste = (self.mapped - self.waiting()).saturating_sub(self.allocated);
-        let is_short = waste > 2 * SEGMENT_BYTES && base::room::is_short();
+        let is_short = waste > 2 * SEGMENT_BYTES && room::is_short();
         let Some(min_waste) = self.min_sparse_waste(waste, is_short) else { return false };
         let max_live_bytes = if is_short { SHORTAGE_SPARSE_BYTES } else { SPARSE_BYTES };
 
@@ -92,11 +109,13 @@ impl Slab {
     }
 
     /// The bytes that one compaction pass may copy: about as many as fit into the gaps of the segments
-    /// that stay. A copy that finds no gap is additional memory until the pass ends.
+    /// that stay. A copy that finds no gap is additional memory until the pass ends, so a pass
+    /// also stays within half of the node's room.
     fn copy_budget(&self, waste: usize) -> usize {
         let unused_share = waste as f64 / (waste + self.allocated) as f64;
+        let bytes = (self.allocated as f64 * unused_share.min(MAX_COPIED_SHARE)) as usize;
 
-        (self.allocated as f64 * unused_share.min(MAX_COPIED_SHARE)) as usize
+        if self.memory.is_filling() { bytes } else { bytes.min(room::left(Need::Work) / 2) }
     }
 
     /// The unused memory that even a compact slab may have: an empty segment, a partly used one, and
