@@ -480,7 +480,10 @@ impl Index {
     /// the slab segment that holds it.
     pub(super) fn relocate_leaf(&mut self, slab: &mut Slab, slot: SlotId, from: TagBound) {
         let (head, bits) = self.head_mut(slot, Tag(from.0));
-        if head.lines != 0 && slab.is_draining(SlabPtr::from_bits(head.leaf)) {
+        if head.lines != 0
+            && slab.is_draining(SlabPtr::from_bits(head.leaf))
+            && slab.has_room_to_move(class_of(head.lines.into()))
+        {
             // Without memory the leaf stays where it is.
             let _ = rebuild(slab, head, bits, head.lines.into());
         }

@@ -16,7 +16,7 @@ use crate::store::db::Db;
 use crate::store::entry::Entry;
 use crate::store::index::TagBound;
 use crate::store::index::leaf::TAG_BITS;
-use crate::store::{KeyHash, OutOfMemory, ScanCursor, Store};
+use crate::store::{KeyHash, ScanCursor, Store};
 
 /// Change in used memory, in bytes, that triggers a fragmentation check before the regular one
 /// every second.
@@ -142,12 +142,7 @@ impl Db {
                 }
             });
             for (at, ptr) in to_move.drain(..) {
-                let Ok(copied) = self.relocate(at, ptr) else {
-                    // The next pass is smaller, and can use the gaps that this one has left.
-                    self.compaction = None;
-                    self.slab.end_draining();
-                    return false;
-                };
+                let copied = self.relocate(at, ptr);
                 crate::pace::lookup();
                 crate::pace::bytes(copied);
                 left = left.saturating_sub(copied >> 8);
@@ -161,22 +156,22 @@ impl Db {
     }
 
     /// Moves an entry to a new allocation and returns its size. Without room, the entry stays.
-    fn relocate(&mut self, at: KeyHash, old: SlabPtr) -> Result<usize, OutOfMemory> {
-        let Some(found) = self.index.find(&self.slab, at, |ptr| ptr == old) else { return Ok(0) };
+    fn relocate(&mut self, at: KeyHash, old: SlabPtr) -> usize {
+        let Some(found) = self.index.find(&self.slab, at, |ptr| ptr == old) else { return 0 };
         let entry = Entry::read(&self.slab, old);
         let (class, size) = (entry.class(), entry.size());
         if !self.slab.has_room_to_move(class) {
-            return Err(OutOfMemory);
+            return 0;
         }
 
-        let new = self.slab.allocate(class)?;
+        let Ok(new) = self.slab.allocate(class) else { return 0 };
         self.scratch.clear();
         self.scratch.extend_from_slice(self.slab.bytes(old, size));
         self.slab.bytes_mut(new, size).copy_from_slice(&self.scratch);
         self.index.replace(&mut self.slab, at, found, new);
         self.slab.free(old, class);
         self.memory.note_move();
-        Ok(size)
+        size
     }
 }
 
@@ -243,6 +238,23 @@ mod tests {
         room::with_source(|| room_of(2 * UNIT), || compact(&mut store, 1));
         assert!(mapped_bytes(&store) < before, "the reserve is enough to go on");
         assert_eq!(store.len(DbId(0)), 1_400);
+    }
+
+    #[test]
+    fn a_pass_that_lacks_room_for_one_entry_returns_the_pages_of_the_others() {
+        let mut store = half_empty_store();
+        let key = store.hasher().key(b"of another size");
+        store
+            .set(DbId(0), key, NewValue::Bytes(&[8; 9_000]), Expiry::Never, Now::default())
+            .unwrap();
+
+        let touched = |store: &Store| store.db(DbId(0), SlotId::FIRST).slab.touched_pages();
+        let before = touched(&store);
+        room::with_source(|| room_of(UNIT), || compact(&mut store, 0));
+
+        assert!(touched(&store) + 8 <= before, "{} of {before}", touched(&store));
+        let stored = store.get(DbId(0), key, Now::default(), false).unwrap();
+        assert_eq!(stored.unwrap().bytes(), [8; 9_000]);
     }
 
     #[test]

@@ -9,6 +9,7 @@ use super::{
     ALL_PAGES, GRANULE, NO_PAGE, PAGE_BYTES, PAGE_PLACES, PAGES, Page, SEGMENT_BYTES, SizeClass,
     Slab, SlabPtr,
 };
+use crate::pages;
 
 /// Bytes that a compaction pass may copy even in a small slab.
 const MIN_COPY_BYTES: usize = 4 << 20;
@@ -135,6 +136,7 @@ impl Slab {
         for segment in 0..self.segments.len() {
             if std::mem::take(&mut self.segments[segment].is_draining) {
                 all_emptied = false;
+                self.discard_free_pages(segment);
                 self.partial_pages(segment).for_each(|page| self.link(page));
                 if self.segments[segment].free != 0 {
                     self.non_full.insert(segment as u32);
@@ -142,6 +144,28 @@ impl Slab {
             }
         }
         all_emptied
+    }
+
+    /// Returns the free pages of a segment to the system. That makes room for the entries which a pass
+    /// could not move out of it.
+    fn discard_free_pages(&mut self, segment: usize) {
+        let free = self.segments[segment].free;
+
+        for index in (0..PAGES).filter(|index| free & (1 << index) != 0) {
+            let number = segment * PAGES + index;
+            let start = SlabPtr((number * PAGE_PLACES) as u64);
+
+            pages::discard(self.bytes_mut(start, PAGE_BYTES));
+            self.page(number as u32).fresh = 0;
+        }
+    }
+
+    /// The number of pages that hold memory of the system.
+    #[cfg(test)]
+    pub(in crate::store) fn touched_pages(&self) -> usize {
+        let segments = self.segments.iter().zip(&self.bases).filter(|(_, base)| base.is_some());
+
+        segments.flat_map(|(segment, _)| &segment.pages).filter(|page| page.fresh > 0).count()
     }
 
     /// Unmaps the segment that is kept for reuse, once a compaction has shown that the slab shrinks.
