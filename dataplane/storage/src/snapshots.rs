@@ -132,13 +132,26 @@ impl SnapshotPort {
         self.take_chunk(store, end)
     }
 
+    /// The buffer for the next chunk. While room is short, the other idle ones are freed: buffers take
+    /// turns, so each would grow to the length of the longest element.
+    fn next_part(&mut self) -> Box<Part> {
+        let mut part = self.spare.take().or_else(|| self.back.pop()).unwrap_or_default();
+
+        if base::room::is_short() {
+            while let Some(mut idle) = self.back.pop() {
+                part.returned.append(&mut idle.returned);
+            }
+        }
+        part
+    }
+
     fn take_chunk(&mut self, store: &mut Store, end: Position) -> SnapshotStep {
-        let Some(walk) = &mut self.walk else { return SnapshotStep::Idle };
         let max_queued = LONGEST_ELEMENT.affordable(CHUNKS);
         if !self.to.has_room_beside(CHUNKS - max_queued) {
             return SnapshotStep::Waiting;
         }
-        let mut part = self.spare.take().or_else(|| self.back.pop()).unwrap_or_default();
+        let mut part = self.next_part();
+        let Some(walk) = &mut self.walk else { return SnapshotStep::Idle };
         part.is_blank = walk.is_done();
         let mut recorder = store.recorder.take();
         let mut taken = Ok(());
@@ -295,5 +308,29 @@ fn run<D: Disk>(mut taker: SnapshotTaker<D>, requests: &flume::Receiver<Ask>, no
             Awaited::Journal => taker.wait_for_journal(),
         }
         awaited = taker.step(&now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base::room::{Room, with_source};
+
+    use super::*;
+
+    #[test]
+    fn a_shard_that_is_short_of_room_keeps_no_idle_buffer() {
+        let full =
+            || Some(Room { free: 0, unit: 2 << 20, has_mostly_keys: true, kept_for_copies: 0 });
+        let (mut snapshots, mut ports) = Snapshots::new(1);
+        let port = &mut ports[0];
+        for _ in 0..CHUNKS {
+            assert!(snapshots.lanes[0].back.push(Box::default()).is_ok());
+        }
+
+        port.next_part();
+        assert!(port.back.pop().is_some());
+
+        with_source(full, || port.next_part());
+        assert!(port.back.pop().is_none());
     }
 }
