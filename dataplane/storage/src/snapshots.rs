@@ -146,6 +146,10 @@ impl SnapshotPort {
     }
 
     fn take_chunk(&mut self, store: &mut Store, end: Position) -> SnapshotStep {
+        if self.walk.is_none() {
+            return SnapshotStep::Idle;
+        }
+
         let max_queued = LONGEST_ELEMENT.affordable(CHUNKS);
         if !self.to.has_room_beside(CHUNKS - max_queued) {
             return SnapshotStep::Waiting;

@@ -28,7 +28,7 @@ static UNSENT_BYTES: AtomicU32 = AtomicU32::new(0);
 static RECEIVE_BYTES: AtomicU32 = AtomicU32::new(0);
 static HEADROOM_BYTES: AtomicUsize = AtomicUsize::new(0);
 
-/// The limits of sockets, each of which is off at zero.
+/// The limits of a socket's buffers and the [`headroom`], in bytes. Zero turns each off.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Limits {
     unsent: u32,

@@ -44,9 +44,20 @@ pub(in crate::store) struct DefragState {
     next_index_check: Nanos,
     used_at_check: usize,
     is_compacting: bool,
+    /// The partitions that compaction skips until it has been through the others, because a pass has
+    /// failed on the last of them.
+    skipped_parts: usize,
     /// The store's count of evicted keys at the last check or step.
     evictions: u64,
     pub(super) heap: HeapCompaction,
+}
+
+/// The state of a partition's compaction after a step.
+enum Progress {
+    Idle,
+    Busy,
+    /// A pass has ended, and lacked the memory to empty all its segments.
+    Failed,
 }
 
 impl Store {
@@ -99,12 +110,28 @@ impl Store {
 
         self.plan_heap_compaction(heap, now);
         let has_heap_steps = self.compact_heap(now);
-        let has_slab_steps =
-            self.dbs.iter_mut().flat_map(Database::parts_mut).any(|db| db.compact_step(budget));
+        let has_slab_steps = self.compact_slabs(budget);
         self.defrag.is_compacting = has_heap_steps || has_slab_steps;
 
         self.shrink_evicted_keys();
         self.defrag.is_compacting
+    }
+
+    /// Does one step for the first partition that needs one. Returns `false` if none does.
+    fn compact_slabs(&mut self, budget: usize) -> bool {
+        let parts = self.dbs.iter_mut().flat_map(Database::parts_mut).enumerate();
+
+        for (rank, db) in parts.skip(self.defrag.skipped_parts) {
+            match db.compact_step(budget) {
+                Progress::Idle => {}
+                Progress::Busy => return true,
+                // Another pass at once would fail, too.
+                Progress::Failed => self.defrag.skipped_parts = rank + 1,
+            }
+        }
+
+        self.defrag.skipped_parts = 0;
+        false
     }
 }
 
@@ -116,15 +143,15 @@ impl Db {
         }
     }
 
-    /// Starts or continues a compaction pass. Returns `false` if there is nothing to do.
-    fn compact_step(&mut self, budget: usize) -> bool {
+    /// Starts or continues a compaction pass.
+    fn compact_step(&mut self, budget: usize) -> Progress {
         let slots = self.index.slots();
         let first = ScanCursor(u64::from(slots.start) << TAG_BITS);
         let slot_of = |cursor: ScanCursor| cursor.slot().filter(|slot| slot.get() < slots.end);
         let start = || self.slab.begin_draining().then_some(first);
         let Some(mut cursor) = self.compaction.or_else(start) else {
             self.slab.release_spare_after_draining();
-            return false;
+            return Progress::Idle;
         };
         let (mut left, mut to_move) = (budget, Vec::new());
         while left > 0
@@ -151,11 +178,12 @@ impl Db {
             cursor = ScanCursor(ScanCursor::of_slot(slot).0 + u64::from(next.min(TagBound::END).0));
         }
         self.compaction = slot_of(cursor).map(|_| cursor);
-        // An allocation has failed if a segment is left. Another pass at once would fail, too.
-        self.compaction.is_some() || self.slab.end_draining()
+
+        let is_busy = self.compaction.is_some() || self.slab.end_draining();
+        if is_busy { Progress::Busy } else { Progress::Failed }
     }
 
-    /// Moves an entry to a new allocation and returns its size. Without room, the entry stays.
+    /// Moves an entry to a new allocation and returns its size, or 0 if it stays for lack of room.
     fn relocate(&mut self, at: KeyHash, old: SlabPtr) -> usize {
         let Some(found) = self.index.find(&self.slab, at, |ptr| ptr == old) else { return 0 };
         let entry = Entry::read(&self.slab, old);
@@ -192,17 +220,22 @@ mod tests {
     /// A store of 8 MiB from which every other key has been removed.
     fn half_empty_store() -> Store {
         let mut store = Store::new(StoreConfig { databases: 1, seed: 7, stats: <_>::default() });
+
+        fill_and_halve(&mut store, DbId(0));
+        store
+    }
+
+    fn fill_and_halve(store: &mut Store, db: DbId) {
         let hasher = store.hasher();
         let names = || (0..2_000_u32).map(u32::to_le_bytes);
 
         for name in names() {
             let value = NewValue::Bytes(&[7; 4_000]);
-            store.set(DbId(0), hasher.key(&name), value, Expiry::Never, Now::default()).unwrap();
+            store.set(db, hasher.key(&name), value, Expiry::Never, Now::default()).unwrap();
         }
         for name in names().step_by(2) {
-            store.remove(DbId(0), hasher.key(&name), Now::default());
+            store.remove(db, hasher.key(&name), Now::default());
         }
-        store
     }
 
     fn mapped_bytes(store: &Store) -> usize {
@@ -255,6 +288,24 @@ mod tests {
         assert!(touched(&store) + 8 <= before, "{} of {before}", touched(&store));
         let stored = store.get(DbId(0), key, Now::default(), false).unwrap();
         assert_eq!(stored.unwrap().bytes(), [8; 9_000]);
+    }
+
+    #[test]
+    fn failed_passes_of_several_databases_do_not_restart_each_other() {
+        let ticks = |databases| {
+            let mut store = Store::new(StoreConfig { databases, seed: 7, stats: <_>::default() });
+            let key = store.hasher().key(b"of another size");
+            for db in (0..databases).map(|db| DbId(db as _)) {
+                fill_and_halve(&mut store, db);
+                let value = NewValue::Bytes(&[8; 9_000]);
+                store.set(db, key, value, Expiry::Never, Now::default()).unwrap();
+            }
+
+            let is_busy = |_: &_| store.tick(Now::default(), 256) == NextTick::Soon;
+            room::with_source(|| room_of(UNIT), || (0..100_000).take_while(is_busy).count())
+        };
+
+        assert!(ticks(3) <= 4 * ticks(1), "{} and {}", ticks(3), ticks(1));
     }
 
     #[test]

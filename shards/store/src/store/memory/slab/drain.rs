@@ -43,7 +43,7 @@ impl Slab {
         self.segments[ptr.segment()].is_draining
     }
 
-    /// Whether compaction may allocate a block of `class`. A gap takes no room, but an untouched page does.
+    /// Whether compaction may allocate a block of `class`. Only one that begins an untouched page asks for room.
     pub(in crate::store) fn has_room_to_move(&self, class: SizeClass) -> bool {
         self.partial[class.index()] != NO_PAGE
             || self.next_free_page().is_some_and(|page| page.fresh > 0)
@@ -116,7 +116,10 @@ impl Slab {
         let unused_share = waste as f64 / (waste + self.allocated) as f64;
         let bytes = (self.allocated as f64 * unused_share.min(MAX_COPIED_SHARE)) as usize;
 
-        if self.memory.is_filling() { bytes } else { bytes.min(room::left(Need::Work) / 2) }
+        if self.memory.is_filling() {
+            return bytes;
+        }
+        bytes.min(room::with_reserve(|| room::left(Need::Work)) / 2)
     }
 
     /// The unused memory that even a compact slab may have: an empty segment, a partly used one, and
