@@ -517,12 +517,21 @@ impl Shard {
         }
 
         // A pause holds a connection only after its first write, which could restart the scan again.
-        let has_room =
-            !pauses_writes() && bytes <= self.replica_room() && room::claim(Need::Work, bytes);
+        let has_room = !pauses_writes()
+            && bytes <= self.replica_room()
+            && room::claim(Need::Work, bytes.saturating_add(self.deferred_copy_bytes()));
         if !has_room {
             self.refused_bytes.set(bytes);
         }
         has_room
+    }
+
+    /// The memory of the replicas' copies of this turn's earlier writes. They are made when the turn
+    /// ends, so the node's reading does not show them yet.
+    fn deferred_copy_bytes(&self) -> usize {
+        let recorder = self.store.recorder.as_ref().filter(|_| self.replication.is_some());
+
+        recorder.map_or(0, |recorder| 2 * recorder.waiting_bytes())
     }
 
     /// The memory that the roomiest replica has left for a write. It holds two copies of that: the
