@@ -54,11 +54,21 @@ impl<F: FnMut(Vec<Words>) -> Result<Attempt, String>> LargeKeyWriter<'_, F> {
         }
 
         let exists = self.exists()?;
-        if !exists && bytes > self.max_transaction_bytes.min(MAX_TRANSACTION_BYTES) {
+        let is_oversized = bytes > self.max_transaction_bytes.min(MAX_TRANSACTION_BYTES);
+        if !exists && is_oversized {
             return Ok(false);
         }
 
-        match (self.run)(commands)? {
+        let attempt = match (self.run)(commands) {
+            Err(reason) if is_oversized => {
+                let state =
+                    "may be too large to replace: delete it so that it can be written in pieces";
+                return Err(self.failure(&reason, state));
+            }
+            attempt => attempt?,
+        };
+
+        match attempt {
             Attempt::Done(_) => Ok(true),
             _ if !exists => Ok(false),
             Attempt::Refused(reason) => Err(self.failure(
