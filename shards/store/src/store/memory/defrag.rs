@@ -295,7 +295,7 @@ mod tests {
         let ticks = |databases| {
             let mut store = Store::new(StoreConfig { databases, seed: 7, stats: <_>::default() });
             let key = store.hasher().key(b"of another size");
-            for db in (0..databases).map(|db| DbId(db as _)) {
+            for db in (0..databases).map(DbId) {
                 fill_and_halve(&mut store, db);
                 let value = NewValue::Bytes(&[8; 9_000]);
                 store.set(db, key, value, Expiry::Never, Now::default()).unwrap();

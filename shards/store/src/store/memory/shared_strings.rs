@@ -50,6 +50,7 @@ impl Eq for ByContent {}
 
 impl Store {
     /// Lets the keys with equal large strings share one of them.
+    #[expect(clippy::mutable_key_type, reason = "the order ignores the counters of a blob")]
     pub fn share_equal_strings(&mut self) {
         let mut distinct = BTreeSet::new();
 
