@@ -2,7 +2,7 @@
 //! restart, and have an equal copy on an equal node.
 //!
 //! `MIX_SEEDS=from..to` selects the seeds, and `MIX_THREADS` how many run at once. Each takes up to
-//! 768 MiB. `MIX_DIR` is the place of the nodes' data.
+//! 1.5 GiB. `MIX_DIR` is the place of the nodes' data.
 
 mod consumers;
 
@@ -33,8 +33,8 @@ const SOON: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The load ends once the node has been full for this long.
 const TIME_AT_LIMIT: Duration = Duration::from_secs(2);
-/// The memory with which `cluster verify` can read the largest values.
-const VERIFICATION_MEBIBYTES: u64 = 128;
+/// The multiple of its limit with which a node can decode any of its values for `cluster verify`.
+const VERIFICATION_FACTOR: u64 = 3;
 /// Each seed has a network of its own.
 const TCP_ROUTE: &str = "127.0.0.1:7000";
 
@@ -300,7 +300,7 @@ fn expect_equal_copies(mix: &Mix, first: &Container, others: &[Container]) {
 
         if (verified.out + &verified.err).contains("too little free memory") {
             for container in others.iter().chain([first]) {
-                container.group.raise_limit(mix.mebibytes + VERIFICATION_MEBIBYTES);
+                container.group.raise_limit(VERIFICATION_FACTOR * mix.mebibytes);
             }
             is_raised = true;
         }
