@@ -4,6 +4,11 @@
 //! would stay resident after it is freed. Unsafe because it calls glibc.
 #![allow(unsafe_code)]
 
+use crate::driver::MMAP_THRESHOLD_BYTES;
+
+/// The free memory that the top of a heap keeps, so that large buffers need no new pages.
+const MAX_FREE_TOP_BYTES: usize = 2 * MMAP_THRESHOLD_BYTES;
+
 /// Releases free heap memory. Takes milliseconds and blocks other allocations, so a shard's
 /// thread calls it only to save a script that has written.
 pub fn trim_heap() {
@@ -19,12 +24,23 @@ pub fn trim_heap() {
 /// turns off the fast bins, whose chunks glibc merges all at once, for up to 100 ms after a flush.
 /// Call this before other threads start.
 pub fn limit_free_memory() {
-    const LARGE: i32 = crate::driver::MMAP_THRESHOLD_BYTES as i32;
     // SAFETY: no other thread uses the allocator yet.
     #[cfg(target_env = "gnu")]
     unsafe {
-        libc::mallopt(libc::M_MMAP_THRESHOLD, LARGE);
-        libc::mallopt(libc::M_TRIM_THRESHOLD, 2 * LARGE);
+        libc::mallopt(libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES as i32);
+        libc::mallopt(libc::M_TRIM_THRESHOLD, MAX_FREE_TOP_BYTES as i32);
         libc::mallopt(libc::M_MXFAST, 0);
+    }
+}
+
+/// Lets the top of each heap keep at most `bytes` free. Each thread has a heap, so with the amount of
+/// [`limit_free_memory`] they could fill the reserve of a small node.
+pub fn limit_free_top(bytes: usize) {
+    let bytes = bytes.min(MAX_FREE_TOP_BYTES);
+
+    // SAFETY: it only stores the threshold, which glibc itself changes while other threads allocate.
+    #[cfg(target_env = "gnu")]
+    unsafe {
+        libc::mallopt(libc::M_TRIM_THRESHOLD, bytes as i32);
     }
 }

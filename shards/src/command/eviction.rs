@@ -108,7 +108,7 @@ impl Shard {
     pub(super) fn has_room_for_value(&mut self, len: usize, now: Now) -> bool {
         !self.has_memory_limit()
             || ((len < LONG_VALUE_BYTES
-                || self.can_hold(len) && self.claim_for_write(len * self.copies_of_writes()))
+                || self.can_hold(len) && self.claim_for_args(len, len * self.copies_of_writes()))
                 && self.make_room(now))
     }
 
@@ -196,7 +196,7 @@ impl Shard {
     }
 
     /// Whether eviction keeps the keys below the ceiling, so that writes wait instead of failing.
-    fn evicts_at_ceiling(&self) -> bool {
+    pub(super) fn evicts_at_ceiling(&self) -> bool {
         self.settings.policy != EvictionPolicy::NoEviction
             && (1..=self.memory_ceiling).contains(&self.eviction_target())
     }

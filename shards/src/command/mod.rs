@@ -26,6 +26,7 @@ mod functions;
 mod handover;
 mod incremental;
 mod key_browser;
+mod key_room;
 mod key_search;
 mod limit_check;
 mod lookup;

@@ -4,6 +4,7 @@ mod audit;
 mod changes;
 mod connections;
 mod definitions;
+mod key_room;
 mod long_names;
 mod memory;
 mod removals;

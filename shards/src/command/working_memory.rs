@@ -408,7 +408,20 @@ impl Shard {
     pub(super) fn has_room_to_store(&self, spec: &CommandSpec, args: &Args<'_>) -> bool {
         self.memory_ceiling == 0
             || args.len() <= FEW_ARGS && args.blobs().is_empty()
-            || self.claim_for_write(self.write_bytes(spec, args) + name_copy_bytes(spec, args))
+            || self.has_room_to_store_long(spec, args)
+    }
+
+    #[inline(never)]
+    fn has_room_to_store_long(&self, spec: &CommandSpec, args: &Args<'_>) -> bool {
+        let received = args.from(1).map(<[u8]>::len).sum();
+        let claimed = self.write_bytes(spec, args) + name_copy_bytes(spec, args);
+
+        self.claim_for_args(received, claimed)
+    }
+
+    /// Asks for the room to keep `received` bytes of arguments, and claims the `bytes` of their copies.
+    pub(super) fn claim_for_args(&self, received: usize, bytes: usize) -> bool {
+        self.has_room_to_keep(received, bytes) && self.claim_for_write(bytes)
     }
 
     /// Whether the node has room for the copies of the large arguments of a write that adds no data.
@@ -511,7 +524,7 @@ impl Shard {
     }
 
     /// Asks for the `bytes` that a write is about to allocate, here and on the replicas.
-    pub(super) fn claim_for_write(&self, bytes: usize) -> bool {
+    fn claim_for_write(&self, bytes: usize) -> bool {
         if bytes < STEP_BYTES || self.memory_ceiling == 0 || self.follows_writer() {
             return true;
         }
@@ -559,10 +572,19 @@ impl Context<'_> {
         bytes: usize,
         scratch_bytes: usize,
     ) -> Result<(), CommandError> {
+        self.shard.ask_to_keep(bytes)?;
+
         let total =
             bytes.saturating_mul(self.shard.copies_of_writes()).saturating_add(scratch_bytes);
 
         self.shard.claim_for_write(total).then_some(()).ok_or(CommandError::NoRoom)
+    }
+
+    /// Asks for the memory to enlarge the keys by `bytes` that the journal does not record, such as
+    /// padding.
+    pub(super) fn ask_to_grow(&self, bytes: usize) -> Result<(), CommandError> {
+        self.shard.ask_to_keep(bytes)?;
+        self.ask_to_store(0, bytes)
     }
 
     /// Asks for the memory to store a collection of `count` members with these `lengths`.

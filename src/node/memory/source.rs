@@ -120,7 +120,11 @@ impl RoomSource {
             return Some(reading);
         }
 
-        self.unit.store(Room::unit_of(reading.limit), Relaxed);
+        let unit = Room::unit_of(reading.limit);
+        if self.unit.swap(unit, Relaxed) != unit {
+            dataplane::trim::limit_free_top(unit as usize / 2);
+        }
+
         self.free.store(free, Relaxed);
         self.measured_at.store(began, Release);
         self.valid_until.store(began + self.validity(free), Release);

@@ -137,7 +137,8 @@ pub(crate) fn reserve(
     };
 
     room::release();
-    shard.claim_for_write(write_bytes(shard, transaction)).then(Reservation::from_claim)
+    let bytes = write_bytes(shard, transaction);
+    shard.claim_for_args(transaction.bytes, bytes).then(Reservation::from_claim)
 }
 
 /// Ends a transaction and all watches of a session.

@@ -50,7 +50,7 @@ impl Context<'_> {
             self.shard.stats.refused_out_of_memory.add(1);
             return Err(CommandError::OutOfMemory);
         }
-        self.ask_to_store(0, growth)
+        self.ask_to_grow(growth)
     }
 
     /// Checks that a bit offset is within the maximum string length.

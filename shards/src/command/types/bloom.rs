@@ -9,6 +9,7 @@ use store::sketch::bloom::{BloomError, Filter, Options};
 use store::{Bloom, Change, MAX_SKETCH_BYTES};
 
 use super::options::{is, require};
+use crate::command::key_room::KeyRoom;
 use crate::command::working_memory::ask;
 use crate::command::{CommandError, Context};
 use crate::reply::{Protocol, Reply};
@@ -36,9 +37,10 @@ pub(super) fn max_bytes(c: &Context<'_>) -> usize {
 }
 
 /// Asks for the memory of a filter that `writes` create or extend. Extending may move it.
-fn ask_to_extend(writes: &[(usize, Vec<u8>)]) -> Done {
+fn ask_to_extend(writes: &[(usize, Vec<u8>)], key_room: KeyRoom) -> Done {
     let end = writes.iter().map(|(offset, bytes)| offset + bytes.len()).max().unwrap_or(0);
 
+    key_room.ask(end)?;
     ask(end)
 }
 
@@ -86,7 +88,7 @@ pub(crate) fn reserve(c: &mut Context<'_>) -> Done {
     let expansion = if scales { rate.unwrap_or(Options::default().expansion) } else { 0 };
     let (key, writes) =
         (c.key(1), Options { error_rate, capacity, expansion }.create(max_bytes(c))?);
-    ask_to_extend(&writes)?;
+    ask_to_extend(&writes, c.shard.key_room())?;
 
     c.change(key, |bloom: &mut Change<'_, Bloom>| {
         require(bloom.buffer().is_empty(), "ERR item exists").map(|()| bloom.write(&writes))
@@ -101,13 +103,14 @@ fn add_item(
     bloom: &mut Change<'_, Bloom>,
     item: &[u8],
     max_bytes: usize,
+    key_room: KeyRoom,
 ) -> Result<bool, CommandError> {
     let (item, filter) = (Probes::of(item), Filter::open(bloom.buffer()).ok_or(INCOMPLETE)?);
     if filter.contains(item) {
         return Ok(false);
     }
     if let Some(writes) = filter.grow(max_bytes)? {
-        ask_to_extend(&writes)?;
+        ask_to_extend(&writes, key_room)?;
         bloom.write(&writes);
     }
     let mut writes = Vec::with_capacity(16);
@@ -120,10 +123,12 @@ fn add_item(
 /// created if `options` are given.
 fn add_items(c: &mut Context<'_>, first: usize, options: Option<Options>) -> Done {
     let (key, args, max_bytes, name) = (c.key(1), *c.args, max_bytes(c), c.spec.name);
+    let key_room = c.shard.key_room();
+
     let has_changed = c.change_and_reply(key, |bloom: &mut Change<'_, Bloom>, reply| {
         if bloom.buffer().is_empty() {
             let writes = options.ok_or(NOT_FOUND)?.create(max_bytes)?;
-            ask_to_extend(&writes)?;
+            ask_to_extend(&writes, key_room)?;
             bloom.write(&writes);
         }
         let mut has_changed = false;
@@ -131,7 +136,7 @@ fn add_items(c: &mut Context<'_>, first: usize, options: Option<Options>) -> Don
             reply.array(args.len() - first);
         }
         for item in args.from(first) {
-            match add_item(bloom, item, max_bytes) {
+            match add_item(bloom, item, max_bytes, key_room) {
                 Ok(is_new) => {
                     has_changed |= is_new;
                     boolean(reply, is_new);

@@ -24,7 +24,7 @@ fn open<'a>(view: Option<View<'a, CountMin>>) -> Result<Counters<'a>, CommandErr
 fn create(c: &mut Context<'_>, dimensions: Dimensions) -> Done {
     require(dimensions.depth <= MAX_DEPTH, "CMS: invalid depth")?;
     require(dimensions.bytes() <= max_bytes(c), "CMS: Insufficient memory to create the key")?;
-    c.ask_to_store(0, dimensions.bytes())?;
+    c.ask_to_grow(dimensions.bytes())?;
 
     let (key, writes) = (c.key(1), [(dimensions.bytes(), Vec::new()), (0, dimensions.encode())]);
     c.change(key, |sketch: &mut Change<'_, CountMin>| {

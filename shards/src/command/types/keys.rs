@@ -158,7 +158,10 @@ pub(crate) fn copy(c: &mut Context<'_>) -> Done {
     let there = c.shard.store.entry(c.session.db, from, c.now).is_some();
     let free = replace || c.shard.store.entry(db, to, c.now).is_none();
     if there && free {
-        ask(c.bytes_of(from))?;
+        let bytes = c.bytes_of(from);
+        c.shard.ask_to_keep(bytes)?;
+        ask(bytes)?;
+
         c.shard.store.transfer((c.session.db, from), (db, to), TransferMode::Copy, c.now)?;
     }
     c.reply.integer((there && free).into());

@@ -364,7 +364,7 @@ pub(crate) fn setrange(c: &mut Context<'_>) -> Done {
     }
 
     // As in Redis, the padding may pass `maxmemory`. It must fit into the node's memory.
-    c.ask_to_store(0, offset.saturating_sub(old_len))?;
+    c.ask_to_grow(offset.saturating_sub(old_len))?;
 
     let len = c.shard.store.write_at(c.session.db, key, offset, part, c.now)?;
     c.reply.count(len);
