@@ -337,7 +337,16 @@ pub(crate) fn restore_all(
     let quota_errors = QuotaClient(admin, &status).import(quotas);
     let restored = wait_for_replica_sets(admin).and_then(|()| restore_cache(directory, &cache));
     let (users, left_out, keys) = restored.map_err(|error| {
-        incomplete(format!("{error}\nthe documents are restored, but not all keys and users"))
+        let reason = format!("{error}\nthe documents are restored, but not all keys and users");
+        if !error.contains(" OOM ") {
+            return incomplete(reason);
+        }
+
+        // A repeat alone would fail, too: to replace a key, the cache needs room for both values.
+        format!(
+            "{reason}\nthe restore is incomplete; add memory, or delete keys (FLUSHALL deletes \
+             all, also those that the backup lacks), and then repeat it with {flags}"
+        )
     })?;
     print_text(&format!("{} restored\n", contents(configuration, users, &left_out, keys)))?;
 
