@@ -195,12 +195,12 @@ impl Store {
             return NextTick::Soon;
         }
 
-        let Some(timeout) = spare_timeout else { return expiring };
-        let spare_due = UnixMs(now.unix_ms().0 + timeout.0.div_ceil(1_000_000));
+        let Some(timeout) = spare_timeout.or(self.defrag.retry_delay) else { return expiring };
+        let memory_due = UnixMs(now.unix_ms().0 + timeout.0.div_ceil(1_000_000));
         match expiring {
             NextTick::Soon => NextTick::Soon,
-            NextTick::At(at) => NextTick::At(at.min(spare_due)),
-            NextTick::Idle => NextTick::At(spare_due),
+            NextTick::At(at) => NextTick::At(at.min(memory_due)),
+            NextTick::Idle => NextTick::At(memory_due),
         }
     }
 

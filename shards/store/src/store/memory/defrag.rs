@@ -18,8 +18,12 @@ use crate::store::index::TagBound;
 use crate::store::index::leaf::TAG_BITS;
 use crate::store::{KeyHash, ScanCursor, Store};
 
-/// Change in used memory, in bytes, that triggers a fragmentation check before the regular one
-/// every second.
+/// Time between two regular fragmentation checks.
+pub(super) const CHECK_INTERVAL: Nanos = Nanos::SECOND;
+/// Further pause after a failed pass for each key that it has visited. A visit takes about a tenth of
+/// this, so retries cannot keep a large shard busy.
+const RETRY_PAUSE_PER_KEY: Nanos = Nanos(1_000);
+/// Change in used memory, in bytes, that triggers a fragmentation check before the regular one.
 const CHECK_BYTES: usize = 1 << 20;
 /// Like [`CHECK_BYTES`], for a full cache, whose used memory stays the same.
 const CHECK_EVICTIONS: usize = 1_024;
@@ -47,13 +51,21 @@ pub(in crate::store) struct DefragState {
     /// The partitions that compaction skips until it has been through the others, because a pass has
     /// failed on the last of them.
     skipped_parts: usize,
+    /// How long an idle store may sleep, if the last compaction has left work for lack of room.
+    pub(in crate::store) retry_delay: Option<Nanos>,
     /// The store's count of evicted keys at the last check or step.
     evictions: u64,
     pub(super) heap: HeapCompaction,
 }
 
+impl DefragState {
+    pub(super) fn retry_after(&mut self, delay: Nanos) {
+        self.retry_delay = self.retry_delay.max(Some(delay));
+    }
+}
+
 /// The state of a partition's compaction after a step.
-enum Progress {
+enum CompactionStatus {
     Idle,
     Busy,
     /// A pass has ended, and lacked the memory to empty all its segments.
@@ -88,9 +100,12 @@ impl Store {
 
         let budget = budget + if state.is_compacting { evicted * VISITS_PER_EVICTION } else { 0 };
         state.evictions = evictions;
+        if !state.is_compacting {
+            state.retry_delay = None;
+        }
 
         // The next check is due as soon as waiting memory has been released.
-        state.next_check = if waiting > 0 { now.mono } else { now.mono.after(Nanos::SECOND) };
+        state.next_check = if waiting > 0 { now.mono } else { now.mono.after(CHECK_INTERVAL) };
         state.used_at_check = used + waiting;
         let heap: usize =
             self.dbs.iter().flat_map(Database::parts).map(|db| db.large_values.bytes()).sum();
@@ -123,10 +138,15 @@ impl Store {
 
         for (rank, db) in parts.skip(self.defrag.skipped_parts) {
             match db.compact_step(budget) {
-                Progress::Idle => {}
-                Progress::Busy => return true,
-                // Another pass at once would fail, too.
-                Progress::Failed => self.defrag.skipped_parts = rank + 1,
+                CompactionStatus::Idle => {}
+                CompactionStatus::Busy => return true,
+                CompactionStatus::Failed => {
+                    // Another pass at once would fail, too.
+                    self.defrag.skipped_parts = rank + 1;
+
+                    let pause = Nanos(db.len() as u64 * RETRY_PAUSE_PER_KEY.0);
+                    self.defrag.retry_after(CHECK_INTERVAL.after(pause));
+                }
             }
         }
 
@@ -144,14 +164,14 @@ impl Db {
     }
 
     /// Starts or continues a compaction pass.
-    fn compact_step(&mut self, budget: usize) -> Progress {
+    fn compact_step(&mut self, budget: usize) -> CompactionStatus {
         let slots = self.index.slots();
         let first = ScanCursor(u64::from(slots.start) << TAG_BITS);
         let slot_of = |cursor: ScanCursor| cursor.slot().filter(|slot| slot.get() < slots.end);
         let start = || self.slab.begin_draining().then_some(first);
         let Some(mut cursor) = self.compaction.or_else(start) else {
             self.slab.release_spare_after_draining();
-            return Progress::Idle;
+            return CompactionStatus::Idle;
         };
         let (mut left, mut to_move) = (budget, Vec::new());
         while left > 0
@@ -180,7 +200,7 @@ impl Db {
         self.compaction = slot_of(cursor).map(|_| cursor);
 
         let is_busy = self.compaction.is_some() || self.slab.end_draining();
-        if is_busy { Progress::Busy } else { Progress::Failed }
+        if is_busy { CompactionStatus::Busy } else { CompactionStatus::Failed }
     }
 
     /// Moves an entry to a new allocation and returns its size, or 0 if it stays for lack of room.
@@ -207,7 +227,7 @@ impl Db {
 mod tests {
     use base::ids::{DbId, SlotId};
     use base::room::{self, Room};
-    use base::time::{Nanos, Now};
+    use base::time::{Nanos, Now, UnixMs};
 
     use crate::store::{EvictionPolicy, Expiry, NewValue, NextTick, Store, StoreConfig};
 
@@ -267,9 +287,11 @@ mod tests {
 
         let peak = room::with_source(|| room_of(UNIT), || compact(&mut store, 0));
         assert_eq!(peak, before);
+        assert_eq!(store.tick(Now::default(), 256), NextTick::At(UnixMs(1_002)), "a retry");
 
         room::with_source(|| room_of(2 * UNIT), || compact(&mut store, 1));
         assert!(mapped_bytes(&store) < before, "the reserve is enough to go on");
+        assert_eq!(store.tick(Now::default(), 256), NextTick::Idle);
         assert_eq!(store.len(DbId(0)), 1_400);
     }
 

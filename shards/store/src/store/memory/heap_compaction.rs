@@ -13,6 +13,7 @@ use std::sync::atomic::Ordering;
 
 use base::time::{Nanos, Now};
 
+use super::defrag::CHECK_INTERVAL;
 use crate::store::Store;
 use crate::store::database::Database;
 use crate::store::types::object::Object;
@@ -21,6 +22,8 @@ use crate::store::types::object::Object;
 pub(super) const MAX_COPIED_BYTES: usize = 128 << 10;
 /// Approximate bytes that one step copies or frees.
 const STEP_BYTES: usize = 64 << 10;
+/// Maximum bytes that one step copies.
+const MAX_STEP_BYTES: usize = STEP_BYTES + MAX_COPIED_BYTES;
 /// What a value that stays in place counts towards [`STEP_BYTES`].
 const VISIT_BYTES: usize = 128;
 /// Bytes of originals that are freed together. The allocator would otherwise put each copy into the
@@ -153,9 +156,14 @@ impl Store {
             return;
         }
 
-        if state.shrinkage.debt >= MIN_SLICE_BYTES {
-            state.shrinkage.debt -= MIN_SLICE_BYTES;
+        let has_debt = state.shrinkage.debt >= MIN_SLICE_BYTES;
+        if has_debt {
             state.pass.get_or_insert_default();
+        }
+
+        // Without room the debt stays, and only the paced slices ask for trims.
+        if has_debt && self.memory.has_room_to_compact(MAX_STEP_BYTES) {
+            state.shrinkage.debt -= MIN_SLICE_BYTES;
             state.slice_bytes = Some(MIN_SLICE_BYTES);
         } else if !is_filling
             && (state.pass.is_some() || state.passes_left > 0)
@@ -172,12 +180,17 @@ impl Store {
     pub(super) fn compact_heap(&mut self, now: Now) -> bool {
         // Each byte takes its share of a step twice: to be copied, and to be freed.
         let steps = 1 + 2 * self.defrag.heap.shrinkage.new_debt / STEP_BYTES;
-        let has_steps = (0..steps.min(MAX_STEPS_PER_TICK)).all(|_| self.compact_heap_step(now));
+        if (0..steps.min(MAX_STEPS_PER_TICK)).all(|_| self.compact_heap_step(now)) {
+            return true;
+        }
 
-        has_steps
-            || (self.defrag.heap.shrinkage.debt >= MIN_SLICE_BYTES
-                && (self.memory.is_filling()
-                    || self.stats.is_heap_fragmented.load(Ordering::Relaxed)))
+        let has_debt = self.defrag.heap.shrinkage.debt >= MIN_SLICE_BYTES
+            && (self.memory.is_filling() || self.stats.is_heap_fragmented.load(Ordering::Relaxed));
+        if has_debt && !self.memory.has_room_to_compact(MAX_STEP_BYTES) {
+            self.defrag.retry_after(CHECK_INTERVAL);
+            return false;
+        }
+        has_debt
     }
 
     /// Does one step of the current slice. Returns `true` while there are more.
@@ -187,7 +200,7 @@ impl Store {
         let Some(pass) = &mut state.pass else { return false };
 
         // Without room the slice ends early, so that a trim returns the pages of the originals.
-        let lacks_room = !self.memory.has_room_to_compact(STEP_BYTES + MAX_COPIED_BYTES);
+        let lacks_room = !self.memory.has_room_to_compact(MAX_STEP_BYTES);
 
         pass.steps += 1;
         if pass.is_freeing || lacks_room {
@@ -218,6 +231,7 @@ impl Store {
 mod tests {
     use base::ids::DbId;
     use base::room::{self, Room};
+    use base::time::UnixMs;
 
     use super::*;
     use crate::store::types::stream::{
@@ -322,6 +336,31 @@ mod tests {
 
         assert_eq!(run(&mut store), 1);
         assert_ne!(address_of_first_element(&store), address);
+    }
+
+    #[test]
+    fn without_room_the_debt_stays_and_the_store_sleeps_until_a_retry() {
+        let full =
+            || Some(Room { free: 0, unit: 2 << 20, has_mostly_keys: true, kept_for_copies: 0 });
+        let mut store = Store::new(StoreConfig { databases: 1, seed: 7, stats: <_>::default() });
+        for name in (0..100_u32).map(u32::to_le_bytes) {
+            let key = store.hasher().key(&name);
+            let push = |list: &mut Change<'_, List>| {
+                (0..25).for_each(|_| list.push(End::Right, &[7; 4_000]));
+            };
+            store.change(DB, key, &Packing::default(), Now::default(), push).unwrap();
+        }
+
+        store.defrag.heap.shrinkage.debt = MIN_SLICE_BYTES;
+        store.stats.is_heap_fragmented.store(true, Ordering::Relaxed);
+
+        let next = room::with_source(full, || store.tick(Now::default(), 256));
+        assert_eq!(next, NextTick::At(UnixMs(1_000)));
+        assert_eq!(store.defrag.heap.shrinkage.debt, MIN_SLICE_BYTES);
+
+        let later = Now { mono: CHECK_INTERVAL, ..Now::default() };
+        assert_eq!(store.tick(later, 256), NextTick::Soon);
+        assert_eq!(store.defrag.heap.shrinkage.debt, 0);
     }
 
     #[test]
