@@ -34,6 +34,7 @@ pub(super) fn retained_bytes(
 ) -> usize {
     match spec.name {
         "acl|load" => acl_file::load_bytes(shard, node),
+        "acl|save" | "config|rewrite" => acl_file::save_bytes(shard),
         _ => kept_bytes(shard, spec, args),
     }
 }

@@ -53,6 +53,23 @@ pub(in crate::command) fn load_bytes(shard: &Shard, node: &dyn NodeApi) -> usize
     if bytes > small_bytes { shards * bytes } else { 0 }
 }
 
+/// The estimated memory that ACL SAVE or CONFIG REWRITE takes for the text of all users. It is 0 for a
+/// small text, since a full node must be able to save that rights were revoked.
+pub(in crate::command) fn save_bytes(shard: &Shard) -> usize {
+    /// The memory of a user's line, besides the copies of its rules.
+    const LINE_BYTES: usize = 512;
+
+    if shard.settings.redis_server.is_none() {
+        return 0;
+    }
+
+    let users = shard.store.catalog.iter(Section::User);
+    let bytes =
+        users.map(|(name, body)| LINE_BYTES + TEXT_COPIES * (name.len() + body.len())).sum();
+
+    if bytes > room::unit() / 2 { bytes } else { 0 }
+}
+
 /// The estimated memory of one shard's users from the `text` of an ACL file.
 pub(in crate::command) fn parsed_bytes(text: &[u8]) -> usize {
     /// The memory of a user or a further selector, which has a flag for each command.

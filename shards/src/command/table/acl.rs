@@ -61,7 +61,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .request_policy(RequestPolicy::FirstShard)
         .doc("6.0.0", "O(N) in the number of entries", "Lists recently denied requests."),
     command("acl|save", 2, "", acl_file::save)
-        .is(Group::Server, ADMIN, KeySpec::NONE)
+        .is(Group::Server, &[all(ADMIN), Flags::KEEPS_ARGS], KeySpec::NONE)
         .forward(ProxyRoute::Unsupported, RelayRoute::Opaque)
         .tips(ALL_NODES)
         .doc("6.0.0", "O(N) in the number of users", "Writes all users to the `aclfile` of `corelane redis-server`."),

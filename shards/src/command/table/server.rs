@@ -117,7 +117,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
         .doc("2.0.0", "O(1)", "Resets the statistics."),
     command("config|rewrite", 2, "", stored_settings::rewrite)
-        .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE], KeySpec::NONE)
+        .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::KEEPS_ARGS], KeySpec::NONE)
         .forward(ProxyRoute::All(Combine::First), RelayRoute::Opaque)
         .request_policy(RequestPolicy::FirstShard)
         .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])

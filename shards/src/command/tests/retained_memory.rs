@@ -222,6 +222,22 @@ fn a_file_of_hundreds_of_users_revokes_rights_without_room() {
 }
 
 #[test]
+fn only_a_small_text_of_users_is_written_without_room() {
+    for (count, is_refused) in [(250, false), (2_500, true)] {
+        let (mut client, path) = client_with_acl_file("saved", count, ">secret ~cache:* +get");
+        assert_eq!(client.run_line("ACL LOAD"), "+OK");
+        std::fs::remove_file(path).unwrap();
+
+        for command in ["ACL SAVE", "CONFIG REWRITE"] {
+            let reply = with_source(no_room, || client.run_line(command));
+            assert_eq!(reply.starts_with("-OOM"), is_refused, "{command}: {reply}");
+
+            assert!(!client.run_line(command).starts_with("-OOM"), "{command} with room");
+        }
+    }
+}
+
+#[test]
 fn acl_load_asks_for_its_memory_but_not_for_much_more() {
     let many = |rule: fn(usize) -> String| (0..50).map(rule).collect::<Vec<_>>().join(" ");
     let files = [
