@@ -8,7 +8,7 @@ mod long_names;
 mod memory;
 mod removals;
 mod replay;
-mod replicated_writes;
+pub(crate) mod replicated_writes;
 mod retained_memory;
 mod rewrite;
 mod scanning;

@@ -8,9 +8,10 @@ use store::journal::Recorder;
 use super::*;
 use crate::ids::{ShardId, SlotId};
 
-fn primary() -> Client {
-    let progress = Progress {
-        role: Role::Primary,
+/// The replication state of a node that is in sync.
+pub(crate) fn in_sync_progress(role: Role) -> Progress {
+    Progress {
+        role,
         epoch: 1,
         is_in_sync: true,
         offset: None,
@@ -22,10 +23,13 @@ fn primary() -> Client {
         counters: Default::default(),
         moving: None,
         cancelled_moves: None,
-    };
+    }
+}
+
+fn primary() -> Client {
     let topology = Topology {
         primary: Default::default(),
-        progress,
+        progress: in_sync_progress(Role::Primary),
         acknowledge: Acknowledge::Primary,
         replicas: Vec::new(),
         sentinels: Vec::new(),

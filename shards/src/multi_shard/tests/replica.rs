@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
-use replication::{Counters, GateLease, ReadGate, Role, ShardReplica, Upstream};
+use replication::{GateLease, ReadGate, Role, ShardReplica, Upstream};
 use store::journal::{Position, Record};
 
 use super::super::*;
 use super::groups::{Shards, words};
 use super::seat::NOW;
 use crate::command::BUSY;
+use crate::command::tests::replicated_writes::in_sync_progress;
 use crate::effects::Slow;
 use crate::replica_map::Acknowledge;
 use crate::settings::Settings;
@@ -76,28 +77,13 @@ impl Replica {
 }
 
 fn upstream() -> Upstream {
-    let progress = replication::Progress {
-        role: Role::Replica,
-        epoch: 1,
-        is_in_sync: true,
-        offset: None,
-        lag: 0,
-        resync_percent: None,
-        backlog_bytes: 0,
-        backlog_limit: 0,
-        clock_skew_ms: None,
-        counters: Counters::default(),
-        moving: None,
-        cancelled_moves: None,
-    };
-
     Upstream {
         me: 1,
         serving: None,
         primary: Arc::default(),
         stripes: StripeSet::ALL,
         acknowledge: Acknowledge::Replicas,
-        progress,
+        progress: in_sync_progress(Role::Replica),
     }
 }
 
