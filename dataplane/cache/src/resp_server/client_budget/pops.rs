@@ -30,7 +30,7 @@ const MIN_FLOOD_BYTES: usize = 256 << 10;
 /// The commands that run although their client awaits a pop and does not read. Such a client may be sending
 /// its whole pipeline first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Exemption {
+pub(super) enum BackpressureExemption {
     #[default]
     None,
     AllButPops,
@@ -42,7 +42,7 @@ pub(super) enum Exemption {
 pub(in crate::resp_server) struct PopState {
     /// Whether the client's commands wait until all replies are sent. Its soft limit is then zero.
     pub(in crate::resp_server) waits_for_reader: bool,
-    exemption: Exemption,
+    exemption: BackpressureExemption,
     /// Whether a pop takes a string. A reply only refers to a large one, so its buffer hardly grows.
     pub(super) takes_strings: bool,
 }
@@ -50,7 +50,7 @@ pub(in crate::resp_server) struct PopState {
 impl PopState {
     /// Whether a request runs although its client [must read first](ClientBudget::must_read_first).
     pub(in crate::resp_server) fn exempts(&self, request: &Request<'_>) -> bool {
-        self.exemption == Exemption::AllButPops
+        self.exemption == BackpressureExemption::AllButPops
             && !request.spec.is_some_and(|spec| spec.is_pop(&request.args))
     }
 }
@@ -78,7 +78,7 @@ impl Conn {
 
         if is_answered {
             self.session.awaits_pop = false;
-            self.pops.exemption = Exemption::None;
+            self.pops.exemption = BackpressureExemption::None;
             self.pops.takes_strings = false;
         }
     }
@@ -100,7 +100,7 @@ impl ClientBudget {
         conn.is_consumer()
             && self.is_tight()
             && conn.pending_output() >= LONG_REPLY_BYTES
-            && conn.pops.exemption != Exemption::All
+            && conn.pops.exemption != BackpressureExemption::All
             && !conn.session.is_listening()
     }
 
@@ -125,13 +125,18 @@ impl ClientBudget {
 
     /// The exemption that keeps a client with `input` bytes of waiting requests and `output` bytes of unread
     /// replies from being blocked in a write, or closed for its input.
-    pub(super) fn exemption(&self, input: usize, output: usize, max_input_bytes: u64) -> Exemption {
+    pub(super) fn exemption(
+        &self,
+        input: usize,
+        output: usize,
+        max_input_bytes: u64,
+    ) -> BackpressureExemption {
         if input > MIN_FLOOD_BYTES.max(self.limit / 4) || input as u64 > max_input_bytes {
-            Exemption::All
+            BackpressureExemption::All
         } else if input > output / 2 || input >= MIN_EVICTED_BYTES && room::is_exhausted() {
-            Exemption::AllButPops
+            BackpressureExemption::AllButPops
         } else {
-            Exemption::None
+            BackpressureExemption::None
         }
     }
 

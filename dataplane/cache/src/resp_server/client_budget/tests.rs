@@ -158,10 +158,10 @@ fn pops_run_unread_only_if_their_waiting_requests_do_not_fit() {
     let budget = ClientBudget { limit: 8 << 20, ..ClientBudget::default() };
     let exemption = |input, max_input| budget.exemption(input, LONG_REPLY_BYTES, max_input);
 
-    assert_eq!(exemption(10_000, u64::MAX), pops::Exemption::None);
-    assert_eq!(exemption(2 << 20, u64::MAX), pops::Exemption::AllButPops);
-    assert_eq!(exemption(3 << 20, u64::MAX), pops::Exemption::All);
-    assert_eq!(exemption(10_000, 9_000), pops::Exemption::All);
+    assert_eq!(exemption(10_000, u64::MAX), pops::BackpressureExemption::None);
+    assert_eq!(exemption(2 << 20, u64::MAX), pops::BackpressureExemption::AllButPops);
+    assert_eq!(exemption(3 << 20, u64::MAX), pops::BackpressureExemption::All);
+    assert_eq!(exemption(10_000, 9_000), pops::BackpressureExemption::All);
 }
 
 #[test]

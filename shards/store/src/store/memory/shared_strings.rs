@@ -20,9 +20,9 @@ use crate::store::{OutOfMemory, Store};
 const MAX_CANDIDATES: usize = 16 << 10;
 
 /// Orders strings by length and then by content.
-struct ByContent(Blob);
+struct ContentOrderedBlob(Blob);
 
-impl Ord for ByContent {
+impl Ord for ContentOrderedBlob {
     fn cmp(&self, other: &Self) -> Ordering {
         let ours = self.0.bytes();
         let theirs = other.0.bytes();
@@ -34,19 +34,19 @@ impl Ord for ByContent {
     }
 }
 
-impl PartialOrd for ByContent {
+impl PartialOrd for ContentOrderedBlob {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for ByContent {
+impl PartialEq for ContentOrderedBlob {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other).is_eq()
     }
 }
 
-impl Eq for ByContent {}
+impl Eq for ContentOrderedBlob {}
 
 impl Store {
     /// Lets the keys with equal large strings share one of them.
@@ -57,9 +57,9 @@ impl Store {
         for db in self.dbs.iter_mut().flat_map(Database::parts_mut) {
             for number in 0..db.large_values.places() {
                 let Some(blob) = db.large_values.blob_if_any(number) else { continue };
-                let string = ByContent(blob.clone());
+                let string = ContentOrderedBlob(blob.clone());
 
-                if let Some(ByContent(equal)) = distinct.get(&string) {
+                if let Some(ContentOrderedBlob(equal)) = distinct.get(&string) {
                     db.large_values.exchange(number, HeldValue::Blob(equal.clone()));
                     continue;
                 }
