@@ -36,11 +36,9 @@ pub fn limit_free_memory() {
 /// Lets the top of each heap keep at most `bytes` free. Each thread has a heap, so with the amount of
 /// [`limit_free_memory`] they could fill the reserve of a small node.
 pub fn limit_free_top(bytes: usize) {
-    let bytes = bytes.min(MAX_FREE_TOP_BYTES);
-
     // SAFETY: it only stores the threshold, which glibc itself changes while other threads allocate.
     #[cfg(target_env = "gnu")]
     unsafe {
-        libc::mallopt(libc::M_TRIM_THRESHOLD, bytes as i32);
+        libc::mallopt(libc::M_TRIM_THRESHOLD, bytes.min(MAX_FREE_TOP_BYTES) as i32);
     }
 }

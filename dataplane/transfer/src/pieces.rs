@@ -121,9 +121,12 @@ impl<F: FnMut(Vec<Words>) -> Result<Attempt, String>> LargeKeyWriter<'_, F> {
 
     /// Whether the key may exist on the target.
     fn exists(&mut self) -> Result<bool, String> {
-        let attempt = (self.run)(vec![words(&[b"EXISTS", self.key])])?;
-
-        Ok(!matches!(attempt, Attempt::Done(Value::Int(0))))
+        match (self.run)(vec![words(&[b"EXISTS", self.key])]) {
+            Ok(attempt) => Ok(!matches!(attempt, Attempt::Done(Value::Int(0)))),
+            // A user that only replaces keys needs no right to read.
+            Err(reason) if reason.contains("NOPERM") => Ok(true),
+            Err(reason) => Err(reason),
+        }
     }
 
     fn failure(&self, reason: &str, state: &str) -> String {
@@ -300,5 +303,21 @@ mod tests {
             assert_eq!(target.write(list(), usize::MAX), Err(WriteError::Vanished));
             assert!(!target.exists);
         }
+    }
+
+    #[test]
+    fn a_user_without_exists_replaces_a_key_by_its_transaction() {
+        let run = |commands: Vec<Words>| match is(&commands[0], "EXISTS") {
+            true => Err("NOPERM this user has no permissions".to_owned()),
+            false => Ok(Attempt::Done(Value::Okay)),
+        };
+        let mut writer = LargeKeyWriter {
+            key: b"key",
+            run,
+            max_transaction_bytes: usize::MAX,
+            memory_timeout: Duration::ZERO,
+        };
+
+        assert_eq!(writer.write_whole(vec![words(&[b"SET", b"key", b"value"])]), Ok(true));
     }
 }

@@ -421,7 +421,10 @@ impl Shard {
 
     /// Asks for the room to keep `received` bytes of arguments, and claims the `bytes` of their copies.
     pub(super) fn claim_for_args(&self, received: usize, bytes: usize) -> bool {
-        self.has_room_to_keep(received, bytes) && self.claim_for_write(bytes)
+        // The estimate of the copies shows how far the arguments expand.
+        let stored = received.max(bytes / (self.copies_of_writes() + 1));
+
+        self.keys_have_room_for(stored, received) && self.claim_for_write(bytes)
     }
 
     /// Whether the node has room for the copies of the large arguments of a write that adds no data.
@@ -572,7 +575,7 @@ impl Context<'_> {
         bytes: usize,
         scratch_bytes: usize,
     ) -> Result<(), CommandError> {
-        self.shard.ask_to_keep(bytes)?;
+        self.ask_to_keep(bytes)?;
 
         let total =
             bytes.saturating_mul(self.shard.copies_of_writes()).saturating_add(scratch_bytes);
@@ -583,7 +586,7 @@ impl Context<'_> {
     /// Asks for the memory to enlarge the keys by `bytes` that the journal does not record, such as
     /// padding.
     pub(super) fn ask_to_grow(&self, bytes: usize) -> Result<(), CommandError> {
-        self.shard.ask_to_keep(bytes)?;
+        self.ask_to_keep(bytes)?;
         self.ask_to_store(0, bytes)
     }
 

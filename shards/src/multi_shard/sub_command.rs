@@ -294,8 +294,9 @@ impl SubCommand {
 /// Claims the room for a second copy of a key.
 fn has_room_to_copy(shard: &Shard, db: DbId, key: &[u8], now: Now) -> bool {
     let entry = shard.store.peek_entry(db, shard.hasher().key(key), now);
+    let bytes = entry.map_or(0, |it| it.bytes);
 
-    entry.is_none_or(|it| it.bytes < room::STEP_BYTES || room::claim(Need::Work, it.bytes))
+    bytes < room::STEP_BYTES || shard.keys_have_room_for(bytes, 0) && room::claim(Need::Work, bytes)
 }
 
 /// Stores the entry of a RENAME, MOVE or COPY that another shard has sent.

@@ -19,8 +19,8 @@ use crate::command::retained_memory::{has_room_to_keep, retained_bytes};
 use crate::command::working_memory::{limit_queued_reply, reserve_for_queued_copies, with_room_of};
 use crate::command::{
     Args, Availability, COMMAND_NS, CommandError, CommandSpec, Context, Flags, Flow, Group,
-    NodeApi, Shard, WriteBarrier, access, count_error_in_transaction, databases, execute,
-    execute_observed, observers, select_of,
+    NodeApi, OwnedArgs, Shard, WriteBarrier, access, count_error_in_transaction, databases,
+    execute, execute_observed, observers, select_of,
 };
 
 type Done = Result<(), CommandError>;
@@ -118,8 +118,12 @@ impl Transaction {
 
 /// The memory that the writes of a transaction take in addition to its queue.
 pub(crate) fn write_bytes(shard: &Shard, transaction: &Transaction) -> usize {
-    let writes = pace::each(&transaction.queue).filter(|(spec, _)| spec.flags.has(Flags::DENYOOM));
-    writes.map(|(spec, args)| shard.write_bytes(spec, &args.as_args())).sum()
+    writes(transaction).map(|(spec, args)| shard.write_bytes(spec, &args.as_args())).sum()
+}
+
+/// The queued commands that may add data.
+fn writes(transaction: &Transaction) -> impl Iterator<Item = &(&'static CommandSpec, OwnedArgs)> {
+    pace::each(&transaction.queue).filter(|(spec, _)| spec.flags.has(Flags::DENYOOM))
 }
 
 /// The room for the writes of a transaction, or `None` if they must not run. Evicts keys if they need
@@ -138,7 +142,9 @@ pub(crate) fn reserve(
 
     room::release();
     let bytes = write_bytes(shard, transaction);
-    shard.claim_for_args(transaction.bytes, bytes).then(Reservation::from_claim)
+    let received = writes(transaction).map(|(_, args)| args.memory()).sum();
+
+    shard.claim_for_args(received, bytes).then(Reservation::from_claim)
 }
 
 /// Ends a transaction and all watches of a session.

@@ -19,7 +19,8 @@ fn client() -> Client {
     client.run_line("SETRANGE source 4000000 x");
     client.run_line(&format!("RPUSH list{}", format!(" {}", "v".repeat(10_000)).repeat(400)));
 
-    client.shard.memory_ceiling = 100 << 20;
+    // The keys are just below their ceiling.
+    client.shard.memory_ceiling = client.shard.memory_for_limit() + 900_000;
     client
 }
 
@@ -76,4 +77,23 @@ fn small_writes_and_caches_that_evict_may_pass_the_mark() {
 
     client.run_line("CONFIG SET maxmemory 128mb maxmemory-policy allkeys-lru");
     assert_eq!(run(&mut client, "SETRANGE large 4000000 x"), ":4000001");
+}
+
+#[test]
+fn caches_give_way_to_a_write_below_the_ceiling() {
+    let mut client = client();
+    client.shard.memory_ceiling += 5 * MIB;
+
+    assert_eq!(with_source(|| room(2), || client.run_line("SETRANGE new 4000000 x")), ":4000001");
+}
+
+#[test]
+fn a_transaction_that_has_begun_may_use_half_of_the_room_for_copies() {
+    for (offset, is_refused) in [(20_000_000, false), (50_000_000, true)] {
+        let mut client = client();
+        let line = format!("SETRANGE new {offset} x");
+
+        let reply = with_source(|| room(1), || client.run_atomically(&line));
+        assert_eq!(reply.contains("OOM"), is_refused, "{reply}");
+    }
 }

@@ -36,11 +36,11 @@ pub(super) fn max_bytes(c: &Context<'_>) -> usize {
     }
 }
 
-/// Asks for the memory of a filter that `writes` create or extend. Extending may move it.
-fn ask_to_extend(writes: &[(usize, Vec<u8>)], key_room: KeyRoom) -> Done {
+/// Asks for the memory of a filter of `len` bytes that `writes` create or extend. Extending may move it.
+fn ask_to_extend(len: usize, writes: &[(usize, Vec<u8>)], key_room: KeyRoom) -> Done {
     let end = writes.iter().map(|(offset, bytes)| offset + bytes.len()).max().unwrap_or(0);
 
-    key_room.ask(end)?;
+    key_room.ask(end.saturating_sub(len))?;
     ask(end)
 }
 
@@ -88,7 +88,7 @@ pub(crate) fn reserve(c: &mut Context<'_>) -> Done {
     let expansion = if scales { rate.unwrap_or(Options::default().expansion) } else { 0 };
     let (key, writes) =
         (c.key(1), Options { error_rate, capacity, expansion }.create(max_bytes(c))?);
-    ask_to_extend(&writes, c.shard.key_room())?;
+    ask_to_extend(0, &writes, c.key_room())?;
 
     c.change(key, |bloom: &mut Change<'_, Bloom>| {
         require(bloom.buffer().is_empty(), "ERR item exists").map(|()| bloom.write(&writes))
@@ -110,7 +110,7 @@ fn add_item(
         return Ok(false);
     }
     if let Some(writes) = filter.grow(max_bytes)? {
-        ask_to_extend(&writes, key_room)?;
+        ask_to_extend(bloom.buffer().len(), &writes, key_room)?;
         bloom.write(&writes);
     }
     let mut writes = Vec::with_capacity(16);
@@ -123,12 +123,12 @@ fn add_item(
 /// created if `options` are given.
 fn add_items(c: &mut Context<'_>, first: usize, options: Option<Options>) -> Done {
     let (key, args, max_bytes, name) = (c.key(1), *c.args, max_bytes(c), c.spec.name);
-    let key_room = c.shard.key_room();
+    let key_room = c.key_room();
 
     let has_changed = c.change_and_reply(key, |bloom: &mut Change<'_, Bloom>, reply| {
         if bloom.buffer().is_empty() {
             let writes = options.ok_or(NOT_FOUND)?.create(max_bytes)?;
-            ask_to_extend(&writes, key_room)?;
+            ask_to_extend(0, &writes, key_room)?;
             bloom.write(&writes);
         }
         let mut has_changed = false;

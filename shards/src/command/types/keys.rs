@@ -159,7 +159,7 @@ pub(crate) fn copy(c: &mut Context<'_>) -> Done {
     let free = replace || c.shard.store.entry(db, to, c.now).is_none();
     if there && free {
         let bytes = c.bytes_of(from);
-        c.shard.ask_to_keep(bytes)?;
+        c.ask_to_keep(bytes)?;
         ask(bytes)?;
 
         c.shard.store.transfer((c.session.db, from), (db, to), TransferMode::Copy, c.now)?;

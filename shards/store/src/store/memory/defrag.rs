@@ -21,7 +21,7 @@ use crate::store::{KeyHash, ScanCursor, Store};
 /// Time between two regular fragmentation checks.
 pub(super) const CHECK_INTERVAL: Nanos = Nanos::SECOND;
 /// Further pause after a failed pass for each key that it has visited. A visit takes about a tenth of
-/// this, so retries cannot keep a large shard busy.
+/// this, so retries cannot keep a large idle shard busy.
 const RETRY_PAUSE_PER_KEY: Nanos = Nanos(1_000);
 /// Change in used memory, in bytes, that triggers a fragmentation check before the regular one.
 const CHECK_BYTES: usize = 1 << 20;
