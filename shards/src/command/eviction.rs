@@ -95,12 +95,16 @@ impl Shard {
     }
 
     /// Like [`Self::has_room`], for a command whose long arguments must also fit.
-    #[inline]
+    #[inline(always)]
     pub(super) fn has_room_for(&mut self, spec: &CommandSpec, args: &Args<'_>, now: Now) -> bool {
-        !self.has_memory_limit()
-            || ((args.blobs().is_empty() || self.can_hold(args.large_value_bytes()))
-                && self.has_room_to_store(spec, args)
-                && self.make_room(now))
+        !self.has_memory_limit() || self.fits_memory_limit(spec, args, now)
+    }
+
+    #[inline(never)]
+    fn fits_memory_limit(&mut self, spec: &CommandSpec, args: &Args<'_>, now: Now) -> bool {
+        (args.blobs().is_empty() || self.can_hold(args.large_value_bytes()))
+            && self.has_room_to_store(spec, args)
+            && self.make_room(now)
     }
 
     /// Like [`Self::has_room`], for a command that stores a value of `len` bytes.

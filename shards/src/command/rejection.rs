@@ -12,6 +12,9 @@ use crate::reply::Reply;
 use crate::session::{ReplyMode, Session};
 use crate::time::Now;
 
+/// The flags of the commands that [`admit`] may reject for lack of memory.
+const MAY_NEED_ROOM: Flags = Flags::DENYOOM.and(Flags::WRITE).and(Flags::MAY_GROW);
+
 /// The error if arity, authentication or subscriber mode forbids the command.
 pub(super) fn refusal_of(
     shard: &Shard,
@@ -86,6 +89,9 @@ pub fn admit(
     {
         reject_unadmitted(shard, session, (spec, args), reason, now, reply);
         return false;
+    }
+    if !spec.flags.has_any(MAY_NEED_ROOM) {
+        return true;
     }
 
     let has_room = if spec.flags.has(Flags::DENYOOM) {

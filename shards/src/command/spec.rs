@@ -96,6 +96,11 @@ impl Flags {
         self.0 & other.0 == other.0
     }
 
+    /// Whether any flag of `other` is set.
+    pub const fn has_any(self, other: Self) -> bool {
+        self.0 & other.0 != 0
+    }
+
     /// The flag names that COMMAND INFO reports.
     pub fn names(self) -> Vec<&'static str> {
         [
