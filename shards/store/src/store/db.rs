@@ -150,12 +150,12 @@ impl Db {
         self.index.prefetch_head(at.slot);
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn prefetch_line(&self, at: KeyHash) {
         self.index.prefetch_line(&self.slab, at);
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn prefetch_entry(&self, at: KeyHash) -> EntryHint {
         match self.index.prefetch_entry(&self.slab, at) {
             Some(ptr) => EntryHint::new(self.generation, ptr, self.memory.moves()),

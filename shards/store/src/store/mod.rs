@@ -306,12 +306,14 @@ impl Store {
 
     /// First of two CPU cache prefetch phases for pipelined commands: fetches the part of the key
     /// index in which the key's lookup starts.
+    #[inline(always)]
     pub fn prefetch_line(&self, db: DbId, at: KeyHash) {
         self.db(db, at.slot).prefetch_line(at);
     }
 
     /// Second of two CPU cache prefetch phases for pipelined commands: fetches the key's likely
     /// entry, and returns a hint to its location.
+    #[inline(always)]
     pub fn prefetch_entry(&self, db: DbId, at: KeyHash) -> EntryHint {
         self.db(db, at.slot).prefetch_entry(at)
     }

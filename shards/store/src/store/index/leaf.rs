@@ -142,7 +142,7 @@ pub(in crate::store) fn find(
 
 /// The first index entry with matching hash bits in the cache line where the lookup starts, for
 /// prefetching.
-#[inline]
+#[inline(always)]
 pub(in crate::store) fn candidate(lines: &[[u64; LINE_WORDS]], bits: u32, tag: Tag) -> Option<u64> {
     let words = &lines[home(tag, bits, lines.len())];
     let mask = matching(words, tag);

@@ -246,7 +246,7 @@ impl Index {
     }
 
     /// Prefetches the cache line of the index in which a key's lookup starts.
-    #[inline]
+    #[inline(always)]
     pub(super) fn prefetch_line(&self, slab: &Slab, at: KeyHash) {
         let (head, bits) = self.head(at.slot, at.tag());
         if head.lines != 0 {
@@ -257,7 +257,7 @@ impl Index {
 
     /// Prefetches the first entry whose stored hash matches, in the index cache line where the
     /// key's lookup starts. Returns the entry's pointer.
-    #[inline]
+    #[inline(always)]
     pub(super) fn prefetch_entry(&self, slab: &Slab, at: KeyHash) -> Option<SlabPtr> {
         let (head, bits) = self.head(at.slot, at.tag());
         if head.lines == 0 {

@@ -70,12 +70,12 @@ impl Store {
     }
 
     /// Does one step of compaction, visiting about `budget` entries. Returns `true` while there is more.
+    #[inline(always)]
     pub(in crate::store) fn defragment(&mut self, now: Now, budget: usize) -> bool {
         let used = self.memory_used();
         let waiting = self.memory.waiting();
-        let state = &mut self.defrag;
-        let evictions = self.stats.evicted_keys.get();
-        let evicted = evictions.saturating_sub(state.evictions) as usize;
+        let state = &self.defrag;
+        let evicted = self.stats.evicted_keys.get().saturating_sub(state.evictions) as usize;
 
         let is_due = now.mono >= state.next_check
             || (used + waiting).abs_diff(state.used_at_check) >= CHECK_BYTES
@@ -87,7 +87,13 @@ impl Store {
         }
 
         let budget = budget + if state.is_compacting { evicted * VISITS_PER_EVICTION } else { 0 };
-        state.evictions = evictions;
+        self.check_and_compact(now, budget, used, waiting)
+    }
+
+    #[inline(never)]
+    fn check_and_compact(&mut self, now: Now, budget: usize, used: usize, waiting: usize) -> bool {
+        let state = &mut self.defrag;
+        state.evictions = self.stats.evicted_keys.get();
 
         // The next check is due as soon as waiting memory has been released.
         state.next_check = if waiting > 0 { now.mono } else { now.mono.after(Nanos::SECOND) };
