@@ -290,6 +290,7 @@ impl<'a> Request<'a> {
     }
 
     /// The argument at `index`, which must not be large.
+    #[inline(always)]
     pub(super) fn argument(&self, index: usize) -> &'a [u8] {
         let span = decode_span(self.spans[index]);
         &self.bytes[span.start as usize..][..span.len as usize]

@@ -254,7 +254,7 @@ fn prefetch_keys(requests: Requests<'_>, shard: &Shard, hints: &mut [EntryHint; 
 }
 
 /// Whether a replica can read the only key of `request`, and that has not changed since `position`.
-#[inline(never)]
+#[inline(always)] // a call would make the loop write each request to the stack
 fn can_read_at(shard: &Shard, request: &Request<'_>, position: Position, now: Now) -> bool {
     let head = request.head;
     let index = if head.is_mget_key() { 0 } else { head.spec().keys.first as usize };
