@@ -262,7 +262,7 @@ impl FilterRuntime {
     }
 
     /// Releases the filters of an exchange that ends, or that begins again.
-    #[inline]
+    #[inline(always)]
     pub(super) fn end(
         &mut self,
         exchange: &mut Exchange,

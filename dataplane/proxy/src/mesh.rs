@@ -247,9 +247,15 @@ impl Exchange {
     #[inline]
     pub(super) fn take_unreached(&mut self, fields: &mut Fields, bytes: &[u8]) -> bool {
         self.attempt.unreached = None;
+
+        self.may_call_sidecar() && self.take_sidecar_status(fields, bytes)
+    }
+
+    #[inline(never)]
+    fn take_sidecar_status(&mut self, fields: &mut Fields, bytes: &[u8]) -> bool {
         let has_value =
             |wanted: &[u8]| fields.named(bytes, UNREACHED.0).any(|it| it.of(bytes) == wanted);
-        if !self.may_call_sidecar() || !has_value(UNREACHED.1) {
+        if !has_value(UNREACHED.1) {
             return false;
         }
 

@@ -23,7 +23,7 @@ impl HttpProxy {
 
     /// Whether a thread for files, spools, credentials or tasks has a result. This must be polled,
     /// since a result wakes the shard without an I/O event.
-    #[inline]
+    #[inline(always)]
     pub fn has_thread_results(&self) -> bool {
         self.filters.services.files.has_completions()
             || self.bodies.spools.has_work()

@@ -174,7 +174,7 @@ impl PendingShares {
 impl Backends {
     /// Finds a shard from which the shard `me` should borrow a connection to `target`, if it has no
     /// idle one.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn lender(
         &mut self,
         served: &ActiveConfig,

@@ -25,7 +25,7 @@ use super::ActiveConfig;
 use super::body_stream::{BodyStream, Source};
 use super::error::ProxyError;
 use super::exchange::{Exchange, FOREVER, Wait};
-use super::filter::push_line;
+use super::filter::{RequestEdits, push_line};
 use super::phases::Stop;
 use super::rule_phases::{PhaseContext, PhaseResult};
 use super::views::BackendRequest;
@@ -109,9 +109,19 @@ impl ActiveConfig {
 pub(super) fn admit(cx: &PhaseContext<'_>) -> Result<(), ProxyError> {
     let Some(filters) = &cx.exchange.routing.filters else { return Ok(()) };
     let Some(plan) = &filters.plan.enqueue else { return Ok(()) };
+
+    check_head(cx, plan, &filters.state.request)
+}
+
+#[inline(never)]
+fn check_head(
+    cx: &PhaseContext<'_>,
+    plan: &EnqueuePlan,
+    edits: &RequestEdits,
+) -> Result<(), ProxyError> {
     let request = cx.client_request();
 
-    let mut headers = BackendRequest::new(&request, &filters.state.request).headers();
+    let mut headers = BackendRequest::new(&request, edits).headers();
     if headers.any(|(name, _)| name.eq_ignore_ascii_case(b"corelane-task-id")) {
         return Err(ProxyError::TaskLoop);
     }
@@ -136,6 +146,11 @@ pub(super) fn submit(cx: &mut PhaseContext<'_>, port: Option<&mut TaskPort>) -> 
         return Ok(());
     }
 
+    send_task(cx, port)
+}
+
+#[inline(never)]
+fn send_task(cx: &mut PhaseContext<'_>, port: Option<&mut TaskPort>) -> PhaseResult {
     let deadline = cx.now.mono.after(COMMIT_TIMEOUT);
     let sent = Submission::from_request(cx, deadline).and_then(|submission| match port {
         Some(port) => port.send(submission),

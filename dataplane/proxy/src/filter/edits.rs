@@ -200,6 +200,7 @@ impl RequestEdits {
             || self.headers.has_removals() && self.removes_name_or_twin(name)
     }
 
+    #[inline(never)]
     fn removes_name_or_twin(&self, name: &[u8]) -> bool {
         let is_removed = |removed: &[u8]| {
             is_same_name(removed, name)

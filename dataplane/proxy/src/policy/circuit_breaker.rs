@@ -95,6 +95,13 @@ impl ActiveConfig {
     /// Counts the outcome of a whole request, after all its attempts, for the circuit breaker.
     #[inline]
     pub(crate) fn note_outcome(&self, target: &Target, has_failed: bool, now: Nanos) {
+        if self.breaker(target.backend).is_some() {
+            self.note_in_breaker(target, has_failed, now);
+        }
+    }
+
+    #[inline(never)]
+    fn note_in_breaker(&self, target: &Target, has_failed: bool, now: Nanos) {
         let Some((view, breaker)) = self.policy(target) else { return };
         let Some(trip) = view.trip() else { return };
         match breaker.note(&trip, has_failed, now) {
