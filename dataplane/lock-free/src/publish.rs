@@ -137,12 +137,20 @@ impl<T: Send + Sync + 'static> Subscriber<T> {
 
     /// Switches to the latest published value, and returns whether it is a new one. Costs one
     /// atomic load if not.
+    #[inline]
     pub fn refresh(&mut self) -> bool {
         if self.current.is_current(&self.guard) {
             return false;
         }
-        self.guard = self.current.acquire();
+
+        self.acquire_latest();
         true
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn acquire_latest(&mut self) {
+        self.guard = self.current.acquire();
     }
 }
 

@@ -195,6 +195,7 @@ impl Parser {
 
     /// Adjusts the parser and the current request's `spans` after the first `n` input bytes were
     /// dropped.
+    #[inline]
     pub fn rebase(&mut self, n: usize, spans: &mut [Span]) {
         debug_assert!(n <= self.at, "unparsed bytes cannot be dropped");
         self.at -= n;

@@ -235,7 +235,7 @@ impl Front {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn receive_limit_outcomes<D: Driver>(&mut self, cx: &mut FrontContext<'_, D>) {
         let Self { limit_port: Some(port), proxies, handover, .. } = self else { return };
 
@@ -264,7 +264,9 @@ impl Front {
         if self.is_http_deferred {
             self.run_deferred(cx);
         }
-        self.limit_port.iter_mut().for_each(|port| port.flush(&mut cx.proxy));
+        if let Some(port) = &mut self.limit_port {
+            port.flush(&mut cx.proxy);
+        }
         cx.proxy.limiter.tick(cx.proxy.now.mono);
 
         // Not earlier: a queued wake-up keeps others from waking the shard until it is submitted.

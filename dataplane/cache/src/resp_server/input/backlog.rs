@@ -54,6 +54,7 @@ impl Backlog {
         self.len() == 0
     }
 
+    #[inline]
     pub(in crate::resp_server) fn len(&self) -> usize {
         self.0.as_ref().map_or(0, |chunks| chunks.len)
     }
