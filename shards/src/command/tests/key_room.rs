@@ -75,7 +75,8 @@ fn small_writes_and_caches_that_evict_may_pass_the_mark() {
 
     assert_eq!(run(&mut client, "SETRANGE small 500000 x"), ":500001");
 
-    client.run_line("CONFIG SET maxmemory 128mb maxmemory-policy allkeys-lru");
+    let maxmemory = 2 * client.shard.memory_ceiling;
+    client.run_line(&format!("CONFIG SET maxmemory {maxmemory} maxmemory-policy allkeys-lru"));
     assert_eq!(run(&mut client, "SETRANGE large 4000000 x"), ":4000001");
 }
 
