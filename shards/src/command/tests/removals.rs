@@ -2,7 +2,9 @@
 
 use std::cell::Cell;
 
+use base::ids::{ShardId, SlotId};
 use base::room::{Room, Source, with_source};
+use store::journal::Recorder;
 
 use super::*;
 use crate::reply::Recipient;
@@ -302,4 +304,24 @@ fn only_a_script_without_room_blocks_later_writes() {
 
     assert_eq!(run(large, || room_of(2 * UNIT)), ":1");
     assert_eq!(run("pcall(string.rep, 'x', 2e7) error('failed')", || room_of(2 * UNIT)), ":1");
+}
+
+#[test]
+fn a_pop_from_a_sorted_set_asks_for_its_records_in_the_journal() {
+    // The reply alone fits into the 6 MiB that work may take, but not a second copy.
+    for line in ["ZPOPMIN set 9", "ZMPOP 1 set MAX COUNT 9", "BZPOPMIN set 0"] {
+        let mut client = Client::new(Settings::default());
+        client.run_line(&format!("ZADD set 1 {}", element(1, 4_000_000)));
+
+        let recorder = Recorder::new(ShardId(0));
+        client.shard.store.record_changes(recorder, SlotId::FIRST..=SlotId::LAST);
+        client.shard.memory_ceiling = 1;
+
+        let reply = run_with_free(&mut client, FULL_BYTES, line);
+        assert!(reply.starts_with(b"*1\r\n-OOM"), "{line}");
+        assert_eq!(client.run_line("ZCARD set"), ":1");
+
+        assert!(run_with_free(&mut client, 3 * FULL_BYTES, line).len() > 4_000_000, "{line}");
+        assert_eq!(client.run_line("ZCARD set"), ":0");
+    }
 }

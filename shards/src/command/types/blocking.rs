@@ -9,6 +9,7 @@ use store::number;
 use store::{Change, End, Kind, List, SortedSet, View};
 
 use super::lists::{count_at, end_at, move_element, pop_first};
+use super::removal_records::RemovalRecords;
 use super::sorted_sets::{self, which_end};
 use crate::blocking::BlockedCommand;
 use crate::command::spec::Group;
@@ -227,7 +228,10 @@ fn pop_member(c: &mut Context<'_>, highest: bool) -> Done {
         }
         c.reply.array(3);
         c.reply.bulk(c.args.at(n));
-        return c.change_and_reply(c.key(n), |set: &mut Change<'_, SortedSet>, reply| {
+
+        let key = c.key(n);
+        let records = RemovalRecords::new(c, key);
+        return c.change_and_reply(key, |set: &mut Change<'_, SortedSet>, reply| {
             let rank = if highest { View::<SortedSet>::len(set.view()) - 1 } else { 0 };
             reply.guarded(|reply| {
                 set.view().walk(rank..rank + 1, highest, |member, score| {
@@ -237,6 +241,7 @@ fn pop_member(c: &mut Context<'_>, highest: bool) -> Done {
                 });
             })?;
 
+            records.ask(set.view(), rank..rank + 1)?;
             set.remove_ranks(rank..rank + 1);
             Ok(())
         })?;

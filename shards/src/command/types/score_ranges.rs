@@ -10,6 +10,7 @@ use store::number;
 use store::{Change, Edge, SortedSet, View};
 
 use super::lists::ranks;
+use super::removal_records::RemovalRecords;
 use crate::command::working_memory::{ELEMENT_BYTES, ask};
 use crate::command::{CommandError, Context};
 
@@ -251,9 +252,6 @@ fn remove(c: &mut Context<'_>, by: By) -> Done {
 
 /// The ranks of a removal if the node has no room to journal it, which names each member.
 fn unaffordable_removal(c: &Context<'_>, request: &ScoreRangeRequest<'_>) -> Option<Range<usize>> {
-    const RECORD_BYTES: usize = 32;
-    /// Half of the members that share a record, which leaves room for their lengths.
-    const SHARING_MEMBERS: usize = 8;
     const FEW_MEMBERS: usize = 64;
 
     c.shard.store.recorder.as_ref()?;
@@ -261,13 +259,7 @@ fn unaffordable_removal(c: &Context<'_>, request: &ScoreRangeRequest<'_>) -> Opt
     let set = c.shard.store.peek::<SortedSet>(c.session.db, key, c.now)?;
     let ranks = Some(request.ranks(set, false)).filter(|ranks| ranks.len() > FEW_MEMBERS)?;
 
-    let mut bytes = 0;
-    set.walk(ranks.clone(), false, |member, _| {
-        store::pace::lookup();
-        bytes += (RECORD_BYTES + key.bytes.len()) / SHARING_MEMBERS + member.len();
-        true
-    });
-    ask(bytes * (c.shard.copies_of_writes() - 1)).is_err().then_some(ranks)
+    RemovalRecords::new(c, key).ask(set, ranks.clone()).is_err().then_some(ranks)
 }
 
 /// Removes `ranks` by storing the other members as a new value, so that only those are journaled.

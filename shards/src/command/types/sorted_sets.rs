@@ -12,6 +12,7 @@ use store::{Change, SortedSet, View};
 
 use super::collections::{Pick, begin_scan, reply_scan};
 use super::lists::count_at;
+use super::removal_records::RemovalRecords;
 use crate::command::{CommandError, Context};
 use crate::reply::Reply;
 
@@ -212,7 +213,10 @@ fn pop(c: &mut Context<'_>, highest: bool) -> Done {
         return Err(CommandError::Syntax);
     }
     let count = if c.args.len() == 3 { Some(c.positive(2)?) } else { None };
-    c.change_and_reply(c.key(1), |set: &mut Change<'_, SortedSet>, reply| {
+    let key = c.key(1);
+    let records = RemovalRecords::new(c, key);
+
+    c.change_and_reply(key, |set: &mut Change<'_, SortedSet>, reply| {
         let ranks = lowest(set.view().len(), count.unwrap_or(1), highest);
         // Without a count, RESP3 has no array for the pair.
         match count {
@@ -228,6 +232,7 @@ fn pop(c: &mut Context<'_>, highest: bool) -> Done {
             });
         })?;
 
+        records.ask(set.view(), ranks.clone())?;
         set.remove_ranks(ranks);
         Ok(())
     })?
@@ -255,7 +260,10 @@ pub(crate) fn pop_first(
         }
         c.reply.array(2);
         c.reply.bulk(c.args.at(key));
-        c.change_and_reply(c.key(key), |set: &mut Change<'_, SortedSet>, reply| {
+
+        let key = c.key(key);
+        let records = RemovalRecords::new(c, key);
+        c.change_and_reply(key, |set: &mut Change<'_, SortedSet>, reply| {
             let ranks = lowest(set.view().len(), count, highest);
             reply.array(ranks.len());
             reply.guarded(|reply| {
@@ -267,6 +275,7 @@ pub(crate) fn pop_first(
                 });
             })?;
 
+            records.ask(set.view(), ranks.clone())?;
             set.remove_ranks(ranks);
             Ok::<(), CommandError>(())
         })??;
