@@ -36,6 +36,7 @@ mod observers;
 mod operation_parts;
 mod operation_tap;
 mod policy;
+mod record_cost;
 mod redirect;
 mod rejection;
 mod renames;

@@ -544,7 +544,7 @@ impl Shard {
 
     /// The memory of the replicas' copies of this turn's earlier writes. They are made when the turn
     /// ends, so the node's reading does not show them yet.
-    fn deferred_copy_bytes(&self) -> usize {
+    pub(super) fn deferred_copy_bytes(&self) -> usize {
         let recorder = self.store.recorder.as_ref().filter(|_| self.replication.is_some());
 
         recorder.map_or(0, |recorder| 2 * recorder.waiting_bytes())
@@ -583,11 +583,28 @@ impl Context<'_> {
         self.shard.claim_for_write(total).then_some(()).ok_or(CommandError::NoRoom)
     }
 
-    /// Asks for the memory to enlarge the keys by `bytes` that the journal does not record, such as
-    /// padding.
+    /// Asks for the memory to enlarge the keys by `bytes` that the journal does not record.
     pub(super) fn ask_to_grow(&self, bytes: usize) -> Result<(), CommandError> {
         self.ask_to_keep(bytes)?;
         self.ask_to_store(0, bytes)
+    }
+
+    /// Asks for the memory of a partial write that pads a string by `padding_bytes`. It copies a string
+    /// that a reply or the journal holds.
+    #[inline]
+    pub(super) fn ask_to_patch(
+        &self,
+        key: Key<'_>,
+        padding_bytes: usize,
+    ) -> Result<(), CommandError> {
+        if self.shard.memory_ceiling == 0 {
+            return Ok(());
+        }
+
+        let copied_bytes = self.shard.store.bytes_copied_by_write(self.session.db, key);
+
+        self.ask_to_keep(padding_bytes)?;
+        self.ask_to_store(0, padding_bytes + copied_bytes)
     }
 
     /// Asks for the memory to store a collection of `count` members with these `lengths`.

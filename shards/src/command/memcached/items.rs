@@ -6,6 +6,7 @@ use store::stats::MemcachedStat;
 use store::{Expiry, Item, ItemMeta, Key, NewValue, OutOfMemory};
 
 use super::parse;
+use crate::command::working_memory::ask;
 use crate::command::{Availability, CommandError, Context};
 use crate::time::UnixMs;
 
@@ -220,9 +221,12 @@ impl Context<'_> {
             self.check_condition(key, mode, compare)?;
         }
         let max = self.shard.settings.memcached.max_item_bytes as usize;
+        let copies = 1 + self.shard.copies_of_writes();
         match mode.joins().then(|| self.peek_item(key)).flatten() {
             Some(old) if old.value.bytes().len() + len > max => return Err(Failure::NotStored),
             Some(Item { value: old, meta, .. }) => {
+                ask(copies * (old.bytes().len() + len)).map_err(|_| Failure::OutOfMemory)?;
+
                 let joined =
                     if mode == Mode::Append { [old.bytes(), value] } else { [value, old.bytes()] }
                         .concat();

@@ -266,3 +266,19 @@ fn a_script_that_multiplies_a_string_asks_for_room() {
         assert!(!reply.starts_with(b"*1\r\n-"), "{script} with ample room");
     }
 }
+
+#[test]
+fn a_partial_write_asks_for_the_copy_of_a_string_that_a_reply_holds() {
+    for line in ["APPEND s x", "SETRANGE s 1 x", "SETBIT s 1 1", "BITFIELD s SET u8 0 1"] {
+        let mut client = Client::new(Settings::default());
+        client.run_line("SETRANGE s 9000000 x");
+
+        let unsent = client.reply("GET s");
+        let (reply, peak) = run_nearly_full(&mut client, line);
+        assert!(reply.starts_with("-OOM"), "{line}: {reply}");
+        assert!(peak < UNIT, "{line} takes {peak} bytes");
+
+        drop(unsent);
+        assert!(!run_nearly_full(&mut client, line).0.starts_with('-'), "{line}");
+    }
+}

@@ -325,3 +325,49 @@ fn a_pop_from_a_sorted_set_asks_for_its_records_in_the_journal() {
         assert_eq!(client.run_line("ZCARD set"), ":0");
     }
 }
+
+#[test]
+fn a_removal_asks_for_the_record_of_each_item() {
+    // Each record repeats the key's name, so those of all items take about 10 MB.
+    const ITEMS: usize = 1_200;
+    let key = "k".repeat(8_000);
+    let ids: String = (1..=ITEMS).map(|n| format!(" {n}-0")).collect();
+
+    let lines = [
+        "LREM KEY 0 x".to_owned(),
+        "XTRIM KEY MAXLEN 0 DELREF".to_owned(),
+        "XADD KEY DELREF MAXLEN 1 * f v".to_owned(),
+        format!("XDELEX KEY DELREF IDS {ITEMS}{ids}"),
+        format!("XACKDEL KEY g IDS {ITEMS}{ids}"),
+        format!("XACK KEY g{ids}"),
+    ];
+    for line in lines {
+        let mut client = Client::new(Settings::default());
+        let mut run = |line: &str| client.run_line(&line.replace("KEY", &key));
+        let is_list = line.starts_with('L');
+
+        if is_list {
+            run(&format!("RPUSH KEY{}", " x".repeat(ITEMS)));
+        } else {
+            (1..=ITEMS).for_each(|n| _ = run(&format!("XADD KEY {n}-0 f v")));
+            run("XGROUP CREATE KEY g 0");
+            run("XREADGROUP GROUP g consumer STREAMS KEY >");
+        }
+
+        let recorder = Recorder::new(ShardId(0));
+        client.shard.store.record_changes(recorder, SlotId::FIRST..=SlotId::LAST);
+        client.shard.memory_ceiling = u64::MAX / 2;
+
+        let dump = |client: &mut Client| whole(&client.reply(&format!("DUMP {key}")));
+        let before = dump(&mut client);
+        let command = line.replace("KEY", &key);
+
+        let reply = run_with_free(&mut client, FULL_BYTES, &command);
+        assert!(reply.starts_with(b"*1\r\n-OOM"), "{line:.30}");
+        assert!(dump(&mut client) == before, "{line:.30}");
+
+        let reply = run_with_free(&mut client, 9 * FULL_BYTES, &command);
+        assert!(!reply.starts_with(b"*1\r\n-"), "{line:.30}");
+        assert!(dump(&mut client) != before, "{line:.30}");
+    }
+}

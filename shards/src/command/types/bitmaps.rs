@@ -41,7 +41,7 @@ impl Context<'_> {
         let limit = self.shard.settings.maxmemory;
         let is_above_limit = limit > 0 && len as u64 > limit;
         if len < room::STEP_BYTES || !is_above_limit && self.shard.memory_ceiling == 0 {
-            return Ok(());
+            return self.ask_to_patch(key, 0);
         }
 
         let found = self.shard.store.get(self.session.db, key, self.now, false)?;
@@ -50,7 +50,7 @@ impl Context<'_> {
             self.shard.stats.refused_out_of_memory.add(1);
             return Err(CommandError::OutOfMemory);
         }
-        self.ask_to_grow(growth)
+        self.ask_to_patch(key, growth)
     }
 
     /// Checks that a bit offset is within the maximum string length.

@@ -9,9 +9,9 @@ use store::number;
 use store::{Change, End, Kind, List, SortedSet, View};
 
 use super::lists::{count_at, end_at, move_element, pop_first};
-use super::removal_records::RemovalRecords;
 use super::sorted_sets::{self, which_end};
 use crate::blocking::BlockedCommand;
+use crate::command::record_cost::RecordCost;
 use crate::command::spec::Group;
 use crate::command::{
     Args, CommandError, CommandSpec, Context, Flags, Flow, NodeApi, Shard, events,
@@ -230,7 +230,7 @@ fn pop_member(c: &mut Context<'_>, highest: bool) -> Done {
         c.reply.bulk(c.args.at(n));
 
         let key = c.key(n);
-        let records = RemovalRecords::new(c, key);
+        let cost = RecordCost::new(c, key);
         return c.change_and_reply(key, |set: &mut Change<'_, SortedSet>, reply| {
             let rank = if highest { View::<SortedSet>::len(set.view()) - 1 } else { 0 };
             reply.guarded(|reply| {
@@ -241,7 +241,7 @@ fn pop_member(c: &mut Context<'_>, highest: bool) -> Done {
                 });
             })?;
 
-            records.ask(set.view(), rank..rank + 1)?;
+            sorted_sets::ask_to_remove(cost, set.view(), rank..rank + 1, reply)?;
             set.remove_ranks(rank..rank + 1);
             Ok(())
         })?;

@@ -11,6 +11,8 @@ use store::{Change, CountMin, View};
 
 use super::bloom::{max_bytes, parse_float};
 use super::options::{is, require};
+use crate::command::record_cost::RecordCost;
+use crate::command::working_memory::ask;
 use crate::command::{CommandError, Context};
 
 type Done = Result<(), CommandError>;
@@ -56,6 +58,9 @@ pub(crate) fn initbyprob(c: &mut Context<'_>) -> Done {
 }
 
 pub(crate) fn incrby(c: &mut Context<'_>) -> Done {
+    /// The offset, length and value of one counter in a record.
+    const RECORDED_CELL_BYTES: usize = 9;
+
     require(
         c.args.len().is_multiple_of(2),
         "ERR wrong number of arguments for 'cms.incrby' command",
@@ -67,7 +72,12 @@ pub(crate) fn incrby(c: &mut Context<'_>) -> Done {
         require(increment >= 0, "CMS: Number cannot be negative")?;
         increments.push(u32::try_from(increment).unwrap_or(u32::MAX));
     }
+    let cost = RecordCost::new(c, key);
+
     c.change_and_reply(key, |sketch: &mut Change<'_, CountMin>, reply| {
+        let depth = Counters::open(sketch.buffer()).ok_or(NO_KEY)?.dimensions.depth as usize;
+        cost.ask(increments.len(), increments.len() * depth * RECORDED_CELL_BYTES, reply)?;
+
         reply.array(increments.len());
         for (item, increment) in args.from(2).step_by(2).zip(increments) {
             let counters = Counters::open(sketch.buffer()).ok_or(NO_KEY)?;
@@ -140,6 +150,8 @@ pub(crate) fn merge(c: &mut Context<'_>) -> Done {
     let (dimensions, cells) =
         open(c.read::<CountMin>(key)?.0).map(|it| (it.dimensions, it.cells.len()))?;
     c.expect::<CountMin>(keys.clone())?;
+    ask(cells * size_of::<u32>() * c.shard.copies_of_writes())?;
+
     let sources = c.views::<CountMin>(keys).into_iter().map(open).collect::<Result<Vec<_>, _>>()?;
     require(sources.iter().all(|it| it.dimensions == dimensions), "CMS: width/depth is not equal")?;
     let merged = weighted_sum(&sources.into_iter().zip(weights).collect::<Vec<_>>(), cells);

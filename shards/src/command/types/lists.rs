@@ -6,10 +6,12 @@
 
 use std::ops::Range;
 
+use base::room;
 use store::number;
 use store::pace;
 use store::{Change, End, List, View};
 
+use crate::command::record_cost::RecordCost;
 use crate::command::working_memory::ask;
 use crate::command::{CommandError, Context};
 
@@ -203,27 +205,43 @@ fn find(list: View<'_, List>, wanted: &[u8]) -> Option<usize> {
 }
 
 pub(crate) fn lrem(c: &mut Context<'_>) -> Done {
+    /// The ranks of this many matches need no room.
+    const FEW_MATCHES: usize = room::STEP_BYTES / size_of::<usize>();
+
     let (count, wanted) = (c.integer(2)?, c.args.at(3));
     let (from, max) = match usize::try_from(count) {
         Ok(0) => (End::Left, usize::MAX),
         Ok(max) => (End::Left, max),
         Err(_) => (End::Right, count.unsigned_abs() as usize),
     };
-    let removed = c.change(c.key(1), |list: &mut Change<'_, List>| {
+    let key = c.key(1);
+    let cost = RecordCost::new(c, key);
+
+    let removed = c.change_and_reply(key, |list: &mut Change<'_, List>, reply| {
         let (len, mut seen, mut found) = (list.view().len(), 0, Vec::new());
+        let mut has_room = true;
         list.view().walk(0..len, from, |element| {
             pace::item();
             if element == wanted {
+                has_room = found.len() < FEW_MATCHES
+                    || !cost.is_limited()
+                    || room::take(size_of::<usize>());
                 found.push(if from == End::Left { seen } else { len - 1 - seen });
             }
             seen += 1;
-            found.len() < max
+            has_room && found.len() < max
         });
+
+        if !has_room {
+            return Err(CommandError::NoRoom);
+        }
+        cost.ask(found.len(), 0, reply)?;
+
         // Remove from the back, so that the remaining ranks stay valid.
         pace::sort_unstable_by(&mut found, usize::cmp);
         found.iter().rev().for_each(|rank| list.remove(*rank..rank + 1));
-        found.len()
-    })?;
+        Ok(found.len())
+    })??;
     c.reply.count(removed);
     Ok(())
 }

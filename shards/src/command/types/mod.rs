@@ -20,7 +20,6 @@ pub(super) mod keys;
 pub(super) mod lists;
 mod multi_key;
 pub(super) mod options;
-mod removal_records;
 pub(super) mod score_ranges;
 pub(super) mod sets;
 pub(crate) mod sort;

@@ -10,7 +10,8 @@ use store::number;
 use store::{Change, Edge, SortedSet, View};
 
 use super::lists::ranks;
-use super::removal_records::RemovalRecords;
+use super::sorted_sets::ask_to_remove;
+use crate::command::record_cost::RecordCost;
 use crate::command::working_memory::{ELEMENT_BYTES, ask};
 use crate::command::{CommandError, Context};
 
@@ -252,14 +253,12 @@ fn remove(c: &mut Context<'_>, by: By) -> Done {
 
 /// The ranks of a removal if the node has no room to journal it, which names each member.
 fn unaffordable_removal(c: &Context<'_>, request: &ScoreRangeRequest<'_>) -> Option<Range<usize>> {
-    const FEW_MEMBERS: usize = 64;
-
     c.shard.store.recorder.as_ref()?;
     let key = c.key(1);
     let set = c.shard.store.peek::<SortedSet>(c.session.db, key, c.now)?;
-    let ranks = Some(request.ranks(set, false)).filter(|ranks| ranks.len() > FEW_MEMBERS)?;
+    let ranks = request.ranks(set, false);
 
-    RemovalRecords::new(c, key).ask(set, ranks.clone()).is_err().then_some(ranks)
+    ask_to_remove(RecordCost::new(c, key), set, ranks.clone(), c.reply).is_err().then_some(ranks)
 }
 
 /// Removes `ranks` by storing the other members as a new value, so that only those are journaled.

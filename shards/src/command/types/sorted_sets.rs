@@ -12,7 +12,7 @@ use store::{Change, SortedSet, View};
 
 use super::collections::{Pick, begin_scan, reply_scan};
 use super::lists::count_at;
-use super::removal_records::RemovalRecords;
+use crate::command::record_cost::RecordCost;
 use crate::command::{CommandError, Context};
 use crate::reply::Reply;
 
@@ -208,13 +208,36 @@ fn lowest(len: usize, count: usize, highest: bool) -> Range<usize> {
     if highest { len - count..len } else { 0..count }
 }
 
+/// Asks for the room to record the removal of `ranks`, which names each member.
+pub(super) fn ask_to_remove(
+    cost: RecordCost,
+    set: View<'_, SortedSet>,
+    ranks: Range<usize>,
+    reply: &Reply,
+) -> Done {
+    /// Fewer than the members that share a record, which leaves room for their lengths.
+    const SHARING_MEMBERS: usize = 8;
+
+    if !cost.is_limited() {
+        return Ok(());
+    }
+
+    let mut bytes = 0;
+    set.walk(ranks.clone(), false, |member, _| {
+        pace::lookup();
+        bytes += member.len();
+        true
+    });
+    cost.ask(ranks.len().div_ceil(SHARING_MEMBERS), bytes, reply)
+}
+
 fn pop(c: &mut Context<'_>, highest: bool) -> Done {
     if c.args.len() > 3 {
         return Err(CommandError::Syntax);
     }
     let count = if c.args.len() == 3 { Some(c.positive(2)?) } else { None };
     let key = c.key(1);
-    let records = RemovalRecords::new(c, key);
+    let cost = RecordCost::new(c, key);
 
     c.change_and_reply(key, |set: &mut Change<'_, SortedSet>, reply| {
         let ranks = lowest(set.view().len(), count.unwrap_or(1), highest);
@@ -232,7 +255,7 @@ fn pop(c: &mut Context<'_>, highest: bool) -> Done {
             });
         })?;
 
-        records.ask(set.view(), ranks.clone())?;
+        ask_to_remove(cost, set.view(), ranks.clone(), reply)?;
         set.remove_ranks(ranks);
         Ok(())
     })?
@@ -262,7 +285,7 @@ pub(crate) fn pop_first(
         c.reply.bulk(c.args.at(key));
 
         let key = c.key(key);
-        let records = RemovalRecords::new(c, key);
+        let cost = RecordCost::new(c, key);
         c.change_and_reply(key, |set: &mut Change<'_, SortedSet>, reply| {
             let ranks = lowest(set.view().len(), count, highest);
             reply.array(ranks.len());
@@ -275,7 +298,7 @@ pub(crate) fn pop_first(
                 });
             })?;
 
-            records.ask(set.view(), ranks.clone())?;
+            ask_to_remove(cost, set.view(), ranks.clone(), reply)?;
             set.remove_ranks(ranks);
             Ok::<(), CommandError>(())
         })??;

@@ -340,7 +340,10 @@ pub(crate) fn append(c: &mut Context<'_>) -> Done {
             c.put(key, c.new_value(2), Expiry::Never)?;
             tail.len()
         }
-        Some(len) => c.shard.store.write_at(db, key, len, tail, now)?,
+        Some(len) => {
+            c.ask_to_patch(key, 0)?;
+            c.shard.store.write_at(db, key, len, tail, now)?
+        }
     };
     c.reply.count(len);
     Ok(())
@@ -364,7 +367,7 @@ pub(crate) fn setrange(c: &mut Context<'_>) -> Done {
     }
 
     // As in Redis, the padding may pass `maxmemory`. It must fit into the node's memory.
-    c.ask_to_grow(offset.saturating_sub(old_len))?;
+    c.ask_to_patch(key, offset.saturating_sub(old_len))?;
 
     let len = c.shard.store.write_at(c.session.db, key, offset, part, c.now)?;
     c.reply.count(len);

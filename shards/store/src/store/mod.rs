@@ -453,6 +453,11 @@ impl Store {
         Ok(len)
     }
 
+    /// The bytes that [`Self::write_at`] would copy, because others hold the key's string, too.
+    pub fn bytes_copied_by_write(&self, db: DbId, key: Key<'_>) -> usize {
+        self.db(db, key.at.slot).bytes_copied_by_write(key)
+    }
+
     /// Sets the flag that APPEND or SETRANGE has modified a string, which OBJECT ENCODING shows,
     /// when the string is loaded from a journal record.
     pub(crate) fn mark_modified(&mut self, db: DbId, key: Key<'_>) {

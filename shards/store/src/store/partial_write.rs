@@ -47,6 +47,17 @@ impl Db {
         Ok(len)
     }
 
+    /// The length of a string that [`Self::write_long`] cannot change in place; otherwise 0.
+    pub(super) fn bytes_copied_by_write(&self, key: Key<'_>) -> usize {
+        let Some(found) = self.find(key) else { return 0 };
+        let Ok(Value::Blob(blob)) = self.value_of(Entry::read(&self.slab, found.ptr)) else {
+            return 0;
+        };
+
+        let has_metadata = Header::read(&self.slab, found.ptr).meta_bytes() > 0;
+        if blob.holders() > 1 || has_metadata { blob.len() } else { 0 }
+    }
+
     fn write_long(
         &mut self,
         key: Key<'_>,

@@ -80,9 +80,9 @@ impl<'a> Plan<'a> {
         if location.len() + edit.depth() > MAX_DEPTH {
             return Err(JsonError::TooDeep);
         }
-        // A path with many matches copies a value many times, and so does the journal.
+        // A path with many matches copies a value many times, and so do the journal and replicas.
         let steps = self.growth / room::STEP_BYTES;
-        self.growth += EDIT_BYTES + 2 * self.bytes.saturating_sub(before);
+        self.growth += EDIT_BYTES + 4 * self.bytes.saturating_sub(before);
         if self.growth / room::STEP_BYTES > steps
             && !self.edits.is_empty()
             && !room::has(Need::Work, self.growth)

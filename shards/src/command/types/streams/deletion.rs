@@ -2,11 +2,14 @@
 
 use std::ops::Range;
 
+use store::Stream;
 use store::types::stream::{GroupOp, StreamId, StreamOp};
 
 use super::{Done, StreamChange, parse_id};
+use crate::command::record_cost::RecordCost;
 use crate::command::types::options::{integer_or, is, require};
 use crate::command::{CommandError, Context};
+use crate::reply::Reply;
 
 /// How deleting a stream entry treats the consumer groups that have not acknowledged it: the
 /// KEEPREF, DELREF and ACKED options.
@@ -33,6 +36,33 @@ impl References {
     pub(super) fn parse(word: &[u8]) -> Option<Self> {
         let options = [("keepref", Self::Keep), ("delref", Self::Delete), ("acked", Self::Respect)];
         options.into_iter().find(|(name, _)| is(word, name)).map(|(_, option)| option)
+    }
+
+    /// Asks for the room to record the deletion of `count` entries, which `acknowledger` first
+    /// acknowledges if it is given.
+    pub(super) fn ask(
+        self,
+        cost: RecordCost,
+        stream: &Stream,
+        count: usize,
+        acknowledger: Option<&[u8]>,
+        reply: &Reply,
+    ) -> Done {
+        if !cost.is_limited() {
+            return Ok(());
+        }
+
+        let mut records = count;
+        let mut name_bytes = 0;
+        for (name, group) in &stream.groups {
+            if self == Self::Delete || acknowledger == Some(name) {
+                let acknowledged = count.min(group.pending.len());
+                records += acknowledged;
+                name_bytes += acknowledged * name.len();
+            }
+        }
+
+        cost.ask(records, name_bytes, reply)
     }
 
     /// Deletes one stream entry, unless the ACKED option protects it because a consumer group has
@@ -92,7 +122,11 @@ fn delete_entries(c: &mut Context<'_>, group: Option<&[u8]>) -> Done {
         return Ok(());
     }
     let ids = ids.map(|n| parse_id(c.args.at(n))).collect::<Result<Vec<_>, _>>()?;
+    let cost = RecordCost::new(c, key);
+
     let has_deleted = c.change_and_reply(key, |change: &mut StreamChange<'_>, reply| {
+        references.ask(cost, change.stream(), ids.len(), group, reply)?;
+
         let len = change.stream().entries.len();
         reply.array(ids.len());
         for id in ids {
@@ -109,8 +143,8 @@ fn delete_entries(c: &mut Context<'_>, group: Option<&[u8]>) -> Done {
             };
             reply.integer(outcome as i64);
         }
-        change.stream().entries.len() < len
-    })?;
+        Ok::<_, CommandError>(change.stream().entries.len() < len)
+    })??;
     if has_deleted {
         c.notify_stream(key, "xdel");
     }

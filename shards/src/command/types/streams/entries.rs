@@ -1,5 +1,6 @@
 //! XADD, XTRIM, XDEL, XSETID, XLEN and the range commands.
 
+use store::Stream;
 use store::types::stream::{Counters, Entries, StreamId, StreamOp};
 
 use super::deletion::References;
@@ -7,8 +8,10 @@ use super::idempotent::Producer;
 use super::{
     Done, INVALID_ID, StreamChange, parse_end, parse_id, parse_start, reply_entries, reply_id,
 };
+use crate::command::record_cost::RecordCost;
 use crate::command::types::options::{is, require};
 use crate::command::{CommandError, Context};
+use crate::reply::Reply;
 
 #[derive(Clone, Copy)]
 enum Threshold {
@@ -52,19 +55,34 @@ impl Trim {
     fn apply(self, change: &mut StreamChange<'_>) -> usize {
         let before = change.stream().entries.len();
         let Some(last) = self.last_removed(&change.stream().entries) else { return 0 };
-        if self.references == References::Keep || change.stream().groups.is_empty() {
-            change.apply(StreamOp::Trim(last));
-        } else {
+        if self.deletes_one_by_one(change.stream()) {
             self.delete_one_by_one(change, last);
+        } else {
+            change.apply(StreamOp::Trim(last));
         }
         before - change.stream().entries.len()
     }
 
-    /// Trims the stream up to the ID `last`, entry by entry, for the DELREF and ACKED options. With
-    /// an exact MAXLEN, later entries are deleted in place of those that ACKED protects.
-    fn delete_one_by_one(self, change: &mut StreamChange<'_>, last: StreamId) {
-        let stream = change.stream();
-        let (counters, len) = (stream.counters, stream.entries.len());
+    /// Whether each entry is deleted by itself, since the DELREF or ACKED option has an effect.
+    fn deletes_one_by_one(self, stream: &Stream) -> bool {
+        self.references != References::Keep && !stream.groups.is_empty()
+    }
+
+    /// Asks for the room to record the trim.
+    fn ask(self, cost: RecordCost, stream: &Stream, reply: &Reply) -> Done {
+        if !cost.is_limited() || !self.deletes_one_by_one(stream) {
+            return Ok(());
+        }
+
+        let last = self.last_removed(&stream.entries);
+        let count = last.map_or(0, |last| self.deleted_ids(stream, last).count());
+        self.references.ask(cost, stream, count, None, reply)
+    }
+
+    /// The entries that a trim up to the ID `last` deletes with the DELREF or ACKED option. With an
+    /// exact MAXLEN, later entries are deleted in place of those that ACKED protects.
+    fn deleted_ids(self, stream: &Stream, last: StreamId) -> impl Iterator<Item = StreamId> {
+        let len = stream.entries.len();
         let (mut last, count) = match (self.threshold, self.approximate_limit) {
             (Threshold::MaxLen(max), None) => (StreamId::MAX, len.saturating_sub(max)),
             _ => (last, len),
@@ -73,9 +91,16 @@ impl Trim {
         if respects {
             last = stream.groups.values().map(|it| it.position.last_delivered).fold(last, Ord::min);
         }
+
         let ids = stream.entries.range(StreamId::MIN, last).map(|entry| entry.id);
-        let ids =
-            Vec::from_iter(ids.filter(|id| !(respects && stream.is_referenced(*id))).take(count));
+        ids.filter(move |id| !(respects && stream.is_referenced(*id))).take(count)
+    }
+
+    /// Trims the stream up to the ID `last`, entry by entry.
+    fn delete_one_by_one(self, change: &mut StreamChange<'_>, last: StreamId) {
+        let counters = change.stream().counters;
+        let ids = Vec::from_iter(self.deleted_ids(change.stream(), last));
+
         for id in &ids {
             self.references.delete(change, *id);
         }
@@ -223,8 +248,11 @@ pub(crate) fn xadd(c: &mut Context<'_>) -> Done {
             return Ok(());
         }
     }
-    let (id, trimmed) = c.change(key, |change: &mut StreamChange<'_>| {
+    let cost = RecordCost::new(c, key);
+    let (id, trimmed) = c.change_and_reply(key, |change: &mut StreamChange<'_>, reply| {
         let id = id.resolve(change.stream().counters.last_id, now)?;
+        trim.map_or(Ok(()), |trim| trim.ask(cost, change.stream(), reply))?;
+
         change.append(id, (fields..args.len()).map(|n| args.at(n)));
         if let Some(message) = message {
             change.apply(StreamOp::Remember(id, message));
@@ -241,8 +269,12 @@ pub(crate) fn xadd(c: &mut Context<'_>) -> Done {
 
 pub(crate) fn xtrim(c: &mut Context<'_>) -> Done {
     let (key, trim) = (c.key(1), parse_options(c, false)?.trim);
-    let trimmed =
-        c.change(key, |change: &mut StreamChange<'_>| trim.map_or(0, |trim| trim.apply(change)))?;
+    let cost = RecordCost::new(c, key);
+
+    let trimmed = c.change_and_reply(key, |change: &mut StreamChange<'_>, reply| {
+        let Some(trim) = trim else { return Ok(0) };
+        trim.ask(cost, change.stream(), reply).map(|()| trim.apply(change))
+    })??;
     c.reply.count(trimmed);
     if trimmed > 0 {
         c.notify_stream(key, "xtrim");

@@ -105,6 +105,32 @@ struct Caller<'a> {
 }
 
 impl Caller<'_> {
+    /// The memory of one delivery. Its record has both names, in the journal and twice for replicas.
+    fn delivery_bytes(self) -> usize {
+        DELIVERY_BYTES + 3 * (self.group.len() + self.consumer.len())
+    }
+
+    /// How many entries of these `lengths` the node has room to deliver to the consumer. The first always
+    /// fits, so that a queue can be drained.
+    fn deliverable(self, lengths: impl Iterator<Item = usize>) -> usize {
+        let left = room::left(Need::Work).max(room::STEP_BYTES);
+        if left as u64 > room::AMPLE_BYTES / 2 {
+            return usize::MAX;
+        }
+
+        let mut bytes = 0;
+        let fits = |(index, len): &(usize, usize)| {
+            bytes += self.delivery_bytes() + 2 * len;
+            *index == 0 || bytes < left
+        };
+        lengths.enumerate().take_while(fits).count()
+    }
+
+    /// Like [`Self::deliverable`], for pending entries, which may have been deleted.
+    fn deliverable_ids(self, stream: &Stream, ids: impl Iterator<Item = StreamId>) -> usize {
+        self.deliverable(ids.map(|id| stream.entries.get(id).map_or(0, StreamEntry::bytes)))
+    }
+
     fn group_of(self, stream: &Stream) -> Option<&ConsumerGroup> {
         stream.groups.get(self.group)
     }
@@ -138,25 +164,4 @@ impl Context<'_> {
     fn notify_stream(&mut self, key: Key<'_>, event: &'static str) {
         self.notify(key, EventClass::Stream, event);
     }
-}
-
-/// How many entries of these `lengths` the node has room to deliver to a consumer. The first always
-/// fits, so that a queue can be drained.
-fn deliverable(lengths: impl Iterator<Item = usize>) -> usize {
-    let left = room::left(Need::Work).max(room::STEP_BYTES);
-    if left as u64 > room::AMPLE_BYTES / 2 {
-        return usize::MAX;
-    }
-
-    let mut bytes = 0;
-    let fits = |(index, len): &(usize, usize)| {
-        bytes += DELIVERY_BYTES + 2 * len;
-        *index == 0 || bytes < left
-    };
-    lengths.enumerate().take_while(fits).count()
-}
-
-/// Like [`deliverable`], for pending entries, which may have been deleted.
-fn deliverable_ids(stream: &Stream, ids: impl Iterator<Item = StreamId>) -> usize {
-    deliverable(ids.map(|id| stream.entries.get(id).map_or(0, StreamEntry::bytes)))
 }

@@ -7,9 +7,10 @@ use store::types::stream::{
 };
 
 use super::{
-    Caller, DELIVERY_BYTES, Done, StreamChange, no_key_or_group, parse_end, parse_id, parse_start,
-    reply_entry, reply_id,
+    Caller, Done, StreamChange, no_key_or_group, parse_end, parse_id, parse_start, reply_entry,
+    reply_id,
 };
+use crate::command::record_cost::RecordCost;
 use crate::command::types::options::{integer_or, is, require};
 use crate::command::working_memory::ask;
 use crate::command::{CommandError, Context};
@@ -22,6 +23,9 @@ pub(crate) fn xack(c: &mut Context<'_>) -> Done {
     let (key, group, args) = (c.key(1), c.args.at(2), c.args);
     if c.has_group(key, group)? {
         args.from(3).try_for_each(|id| parse_id(id).map(drop))?;
+
+        let count = args.len() - 3;
+        RecordCost::new(c, key).ask(count, count * group.len(), c.reply)?;
     }
     let acknowledged = c.change(key, |change: &mut StreamChange<'_>| {
         let ids = args.from(3).flat_map(parse_id);
@@ -224,9 +228,8 @@ impl<'a> Claim<'a> {
         });
         let strings = entries.flat_map(StreamEntry::strings);
         let reply_bytes: usize = strings.map(|string| FRAME_BYTES + string.len()).sum();
-        let name_bytes = self.caller.group.len() + self.caller.consumer.len();
 
-        ids.len() * (DELIVERY_BYTES + 2 * name_bytes) + 2 * reply_bytes
+        ids.len() * self.caller.delivery_bytes() + 2 * reply_bytes
     }
 
     /// Runs the claim logic `work` of XCLAIM or XAUTOCLAIM on the stream, after creating the
@@ -314,8 +317,10 @@ pub(crate) fn xautoclaim(c: &mut Context<'_>) -> Done {
         let stream = change.stream();
         let pending =
             claim.caller.group_of(stream).into_iter().flat_map(|it| it.pending.range(start..));
-        let count =
-            super::deliverable_ids(stream, pending.map(|(id, _)| *id).take(count)).clamp(1, count);
+        let count = claim
+            .caller
+            .deliverable_ids(stream, pending.map(|(id, _)| *id).take(count))
+            .clamp(1, count);
 
         for _ in 0..count * ATTEMPTS_PER_CLAIM {
             let Some(id) = cursor.filter(|_| claimed.len() + deleted.len() < count) else { break };

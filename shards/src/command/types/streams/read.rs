@@ -209,13 +209,13 @@ impl<'a> Request<'a> {
         };
         let idle = self.min_idle.map(|min| claim::idle_entries(stream, caller, min, self.count));
         let mut idle = idle.unwrap_or_default();
-        idle.truncate(super::deliverable_ids(stream, idle.iter().map(|it| it.0)));
+        idle.truncate(caller.deliverable_ids(stream, idle.iter().map(|it| it.0)));
 
         let first = position.last_delivered.next();
         let count = first.map_or(0, |_| self.count - idle.len());
         let entries =
             stream.entries.range(first.unwrap_or(StreamId::MAX), StreamId::MAX).take(count);
-        let entries = entries.clone().take(super::deliverable(entries.map(|entry| entry.bytes())));
+        let entries = entries.clone().take(caller.deliverable(entries.map(|entry| entry.bytes())));
         let ids: Vec<StreamId> = entries.clone().map(|entry| entry.id).collect();
         if ids.is_empty() && idle.is_empty() {
             return false;
@@ -268,7 +268,7 @@ impl<'a> Request<'a> {
         let ids = ids.inspect(|_| pace::lookup());
         let ids = ids.filter(|id| **id > after).take(self.count);
         let mut pending: Vec<_> = ids.map(|id| (*id, group.pending[id].delivery.count)).collect();
-        pending.truncate(super::deliverable_ids(change.stream(), pending.iter().map(|it| it.0)));
+        pending.truncate(caller.deliverable_ids(change.stream(), pending.iter().map(|it| it.0)));
 
         reply.array(pending.len());
         for (id, count) in pending {

@@ -21,6 +21,8 @@ use crate::store::{Change, Expiry, Hasher, Packing, View};
 
 /// Maximum expired fields removed in one step.
 const MAX_EXPIRED: usize = 256;
+/// The length of their names at which a step ends, since the journal copies them without asking.
+const MAX_EXPIRED_BYTES: usize = base::room::STEP_BYTES;
 
 /// The layout of a small hash that is stored inside its key's entry: alternating fields and values.
 #[derive(Clone, Debug)]
@@ -203,13 +205,14 @@ impl Hash {
         {
             let view = expiring.view(hasher);
             let due = view.before(Edge::Score { score: now.0 as f64, behind: true });
-            removed = due.min(MAX_EXPIRED);
-            let due = 0..removed;
-            view.walk(due.clone(), false, |field, _| {
+            let max_len = names.len() + MAX_EXPIRED_BYTES;
+            view.walk(0..due.min(MAX_EXPIRED), false, |field, _| {
                 crate::journal::put_string(names, field);
-                large.fields.remove(hasher, field)
+                large.fields.remove(hasher, field);
+                removed += 1;
+                names.len() < max_len
             });
-            expiring.edit(hasher, &Packing::default()).remove_ranks(due);
+            expiring.edit(hasher, &Packing::default()).remove_ranks(0..removed);
             if expiring.is_empty() {
                 large.expiring = None;
             }
