@@ -10,7 +10,7 @@ use store::Key;
 
 use super::working_memory::ask;
 use super::{CommandError, Context};
-use crate::reply::{Recipient, Reply};
+use crate::reply::{Recipient, Reply, small_work_bytes};
 
 /// The length of a record without the name of its key and its payload.
 const HEAD_BYTES: usize = 32;
@@ -58,7 +58,9 @@ impl RecordCost {
     ) -> Result<(), CommandError> {
         let recorded = records * self.empty_bytes + payload_bytes;
         let bytes = self.copies * recorded + records * LISTED_BYTES;
-        if !self.is_limited || bytes < STEP_BYTES {
+
+        // A short removal also runs without room, so that a queue can be drained.
+        if !self.is_limited || bytes < STEP_BYTES || bytes < small_work_bytes() {
             return Ok(());
         }
 

@@ -600,11 +600,14 @@ impl Context<'_> {
         if self.shard.memory_ceiling == 0 {
             return Ok(());
         }
+        self.ask_to_grow(padding_bytes)?;
 
+        // Only this node makes the copy, so the room of the replicas does not matter.
         let copied_bytes = self.shard.store.bytes_copied_by_write(self.session.db, key);
-
-        self.ask_to_keep(padding_bytes)?;
-        self.ask_to_store(0, padding_bytes + copied_bytes)
+        if copied_bytes == 0 || self.shard.follows_writer() {
+            return Ok(());
+        }
+        ask(padding_bytes + copied_bytes)
     }
 
     /// Asks for the memory to store a collection of `count` members with these `lengths`.

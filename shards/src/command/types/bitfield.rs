@@ -126,7 +126,10 @@ pub(crate) fn bitfield(c: &mut Context<'_>) -> Result<(), CommandError> {
     if needed > store::MAX_VALUE_BYTES {
         return Err(super::bitmaps::BAD_OFFSET);
     }
-    c.check_growth(key, needed)?;
+    if needed > 0 {
+        c.check_growth(key, needed)?;
+    }
+
     let mut has_changed = needed > c.string_bytes(key)?.unwrap_or_default().len();
     if has_changed {
         c.shard.store.write_at(db, key, needed - 1, &[0], c.now)?;
