@@ -87,7 +87,7 @@ const ALLOWED: [(&str, &[&str]); 33] = [
     ("documents", &["base", "routing", "atomic-file", "credentials"]),
     ("convert", &["routing", "http-codec", "documents"]),
     ("net", &["host-info", "routing", "atomic-file", "credentials", "raft", "documents"]),
-    ("jobs", &["atomic-file", "host-info", "raft", "documents", "net"]),
+    ("jobs", &["atomic-file", "base", "host-info", "raft", "documents", "net"]),
     (
         "controlplane",
         &[

@@ -19,6 +19,7 @@ pub mod table;
 pub use cluster::{
     ClusterState, DataPlane, Discovery, Join, PeerAddress, PeerPort, stats, stopped,
 };
+pub use raft::GrowthLimit;
 pub use raft::peer::{LinkHandler, LinkTls, is_premature};
 pub use service::{
     AcmeNames, Backup, ControlPlane, DataPath, DocumentSource, Home, LoadedDocuments, PageRequest,

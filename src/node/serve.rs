@@ -5,7 +5,7 @@
 //! telemetry       the threads of the access log and of traces
 //! data plane      the data directory and the shards; Redis clients get LOADING
 //! control         the admin port, signals, and changes of the configuration
-//! load            the keys; then the cluster's membership, and jobs
+//! load            the keys, the cluster's membership and jobs; the keys last if memory is short
 //! take over       the clients of the previous process, the Sentinel and ACME
 //! announce        the banner; after it, the node runs until it is shut down
 //! ```
@@ -14,7 +14,10 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use base::room::{self, Need};
+use controlplane::GrowthLimit;
 use dataplane::publish::Publisher;
+use dataplane::storage::loading::MAX_EXPANSION;
 use driver::tls::TlsConfigs;
 
 use crate::node::cluster::mesh::MeshInbox;
@@ -128,6 +131,13 @@ fn check(options: &ServeOptions, inherited: &mut Inheritance) -> Result<Prepared
     Ok(prepared)
 }
 
+/// Whether the contents of a data directory may need all of the node's memory.
+fn may_fill_memory(directory: &Path) -> bool {
+    let bytes = data_dir::stored_bytes(directory) as usize;
+
+    !room::has(Need::Spare, bytes.saturating_mul(MAX_EXPANSION))
+}
+
 fn mark_running(data: &DataPlane, inherited: &Inheritance) -> Result<RunMarker, String> {
     let id = u64::from_ne_bytes(random()?);
     Ok(RunMarker::create(data.storage.path.as_deref(), inherited.has_predecessor(), id))
@@ -180,7 +190,7 @@ impl StartingNode {
     }
 
     /// Loads the keys, and then joins the cluster and starts the jobs. A member that loads for long
-    /// does both meanwhile.
+    /// does both meanwhile. If memory may run short, the stored jobs and documents are read first.
     fn load(
         &mut self,
         keys: KeySources,
@@ -194,6 +204,7 @@ impl StartingNode {
         let control = &self.control;
         let is_member = storage.path.as_deref().is_some_and(data_dir::is_of_cluster);
         let directory = storage.path.clone();
+        let has_predecessor = inherited.has_predecessor();
         let start_control = || {
             // Before the jobs start, because in a cluster the leader decides where they run.
             let started = control.plane.start();
@@ -202,7 +213,22 @@ impl StartingNode {
                 .map_err(|error| data_dir::with_remedy_if_damaged(directory.as_deref(), error))
         };
         let load = || keys.load(inherited, shards, storage, replication);
-        let (journal, has_started) = early_start::load(is_member, load, start_control)?;
+
+        // The keys adapt to the remaining memory. The replay of the other logs cannot.
+        let loads_keys_last = !has_predecessor && directory.as_deref().is_some_and(may_fill_memory);
+        let (journal, has_started) = if loads_keys_last {
+            let _limit = GrowthLimit::start();
+            if is_member {
+                start_control()?;
+            } else {
+                jobs.service.preload();
+            }
+
+            dataplane::trim::trim_heap();
+            (load()?, is_member)
+        } else {
+            early_start::load(is_member, load, start_control)?
+        };
 
         let maxmemory = shards.settings.subscribe().get().maxmemory;
         if let Some(warning) = shards.loaded_size.check(&shards.handles, maxmemory) {

@@ -99,6 +99,16 @@ impl<K: Ord, V> SharedMap<K, V> {
         self.chunks.iter().flat_map(|chunk| chunk.entries.iter())
     }
 
+    /// All entries by key. Each chunk that no clone shares is freed once it has been read.
+    pub fn into_entries(self) -> impl Iterator<Item = (K, V)>
+    where
+        K: Clone,
+        V: Clone,
+    {
+        let chunks = Arc::unwrap_or_clone(self.chunks).into_iter();
+        chunks.flat_map(|chunk| Arc::unwrap_or_clone(chunk.entries))
+    }
+
     /// The entries from `key` on.
     pub fn iter_from<'a>(&'a self, key: &K) -> impl Iterator<Item = &'a (K, V)> + use<'a, K, V> {
         let (chunk, Ok(at) | Err(at)) = self.locate(key).unwrap_or((0, Ok(0)));

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use base::room::{self, Need};
 use jiff::Timestamp;
 
 use super::calls::{JobError, Reply, SchedulerCall};
@@ -51,6 +52,11 @@ impl JobState {
         let stale = self.staleness().filter(|_| is_read(call))?;
         let stored = lock(&self.stored_state).clone()?;
         let directory = self.options.directory.clone()?;
+
+        let bytes = || LogFile::disk_bytes(&directory) as usize + self.task_usage().memory();
+        if !stored.initialized() && !room::has(Need::Work, bytes()) {
+            return None;
+        }
 
         let read = || async move {
             let state =

@@ -79,6 +79,8 @@ pub(super) enum Input {
 pub(super) enum End {
     /// The thread received [`Input::Close`].
     Closed,
+    /// The same, but the log may lack the latest changes.
+    Failed,
     /// This node lost the leadership.
     Lost,
 }
@@ -134,7 +136,7 @@ impl<L: Log + 'static> SchedulerThread<L> {
     }
 
     /// Runs until the thread is closed or another node takes over.
-    pub(super) fn run(mut self, queue: &Receiver<Input>) -> End {
+    pub(super) fn run(&mut self, queue: &Receiver<Input>) -> End {
         match self.run_rounds(queue).and_then(|end| self.committer.finish().map(|()| end)) {
             Ok(end) => end,
             Err(LogError::Lost(reason)) => {
@@ -188,6 +190,7 @@ impl<L: Log + 'static> SchedulerThread<L> {
                     // Commit the latest results, so that those attempts are not repeated.
                     if let Err(error) = self.commit().and_then(|_| self.committer.finish()) {
                         tracing::error!(target: LOG_TARGET, "the latest ends of jobs are not stored: {error}");
+                        return Ok(End::Failed);
                     }
                     return Ok(End::Closed);
                 }
@@ -424,7 +427,7 @@ fn started_job(call: &SchedulerCall) -> Option<&str> {
 /// Discards inputs after a fatal log error. Running attempts continue, and no new ones start.
 fn discard_until_closed(queue: &Receiver<Input>) -> End {
     while !matches!(queue.recv(), Ok(Input::Close) | Err(_)) {}
-    End::Closed
+    End::Failed
 }
 
 pub(super) fn response(scheduler: &mut Scheduler, call: SchedulerCall, now: Timestamp) -> Reply {

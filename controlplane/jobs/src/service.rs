@@ -26,11 +26,11 @@ use super::disk_budget;
 use super::job_state::{Documents, JobMetrics, JobState, RETRY_DELAY, lock};
 use super::replication::group::{GroupLog, JobsMachine, adopt};
 use super::replication::log::LogError;
-use super::replication::log_file::LogFile;
+use super::replication::log_file::{LogFile, LogFileError};
 use super::replication::member::Member;
 use super::scheduler::standby::Standby;
 use super::scheduler::{Offer, Scheduler, absent};
-use super::scheduler_thread::{Input, SchedulerThread};
+use super::scheduler_thread::{End, Input, SchedulerThread};
 use super::state::{Change, State};
 use super::transport::NodeTransport;
 use super::worker::{
@@ -121,8 +121,17 @@ impl Ending {
 struct Threads {
     /// Whether the job service has been started with [`JobService::begin`].
     has_started: bool,
-    scheduler: Option<JoinHandle<()>>,
+    /// A standalone scheduler returns its jobs if all of them are stored.
+    scheduler: Option<JoinHandle<Option<StandaloneJobs>>>,
     worker: Option<WorkerThread>,
+    /// The standalone log with its state, if [`JobService::preload`] has read it.
+    preloaded: Option<(LogFile, State)>,
+}
+
+/// The contents of a standalone node's log.
+struct StandaloneJobs {
+    identity: String,
+    state: State,
 }
 
 /// The cluster resources that the job service needs.
@@ -155,6 +164,23 @@ impl JobService {
         Self { shared, threads: Mutex::default(), ending: Arc::default() }
     }
 
+    /// Reads the log of a standalone node ahead of [`Self::begin`], which also reports any error.
+    pub fn preload(&self) {
+        let Some(directory) = self.directory().ok().filter(|it| LogFile::exists(it)) else {
+            return;
+        };
+        lock(&self.threads).preloaded = LogFile::open(directory, self.shared.options.random).ok();
+    }
+
+    fn open_log(
+        &self,
+        threads: &mut Threads,
+        directory: &Path,
+    ) -> Result<(LogFile, State), LogFileError> {
+        let open = || LogFile::open(directory, self.shared.options.random);
+        threads.preloaded.take().map_or_else(open, Ok)
+    }
+
     /// Starts the service with the jobs loaded at startup, unless newer ones were set since.
     ///
     /// # Errors
@@ -165,9 +191,9 @@ impl JobService {
         self.start_if_needed()?;
 
         // Opening the log cuts off a partial record, so no scheduler may start meanwhile.
-        let threads = lock(&self.threads);
+        let mut threads = lock(&self.threads);
         if threads.scheduler.is_none() && self.shared.has_none() {
-            self.report_stored_jobs();
+            self.report_stored_jobs(&mut threads);
         }
         drop(threads);
 
@@ -176,11 +202,11 @@ impl JobService {
     }
 
     /// Lets `corelane status` name the jobs in the log of a node that has no job documents.
-    fn report_stored_jobs(&self) {
+    fn report_stored_jobs(&self, threads: &mut Threads) {
         let Some(directory) = self.directory().ok().filter(|it| LogFile::exists(it)) else {
             return;
         };
-        match LogFile::open(directory, self.shared.options.random) {
+        match self.open_log(threads, directory) {
             Ok((_, state)) => lock(&self.shared.health).absent = absent::describe_stored(&state),
             Err(error) => tracing::warn!("the stored jobs cannot be read: {error}"),
         }
@@ -295,10 +321,11 @@ impl JobService {
     }
 
     fn start_alone(&self, threads: &mut Threads) -> Result<(), String> {
-        let opened = LogFile::open(self.directory()?, self.shared.options.random);
+        let opened = self.open_log(threads, self.directory()?);
         let (log, mut state) = opened.map_err(|error| format!("jobs: {error}"))?;
         *lock(&self.shared.paused) = state.paused();
-        self.start_worker(threads, log.identity())?;
+        let identity = log.identity().to_owned();
+        self.start_worker(threads, &identity)?;
         let (inputs, queue) = mpsc::channel();
         let Documents { jobs, revision } = self.shared.documents();
         if self.shared.has_started() && revision > 0 {
@@ -310,8 +337,12 @@ impl JobService {
         self.shared.set_scheduler(Some(inputs));
         let run = move || {
             let scheduler = Scheduler::new(state, jobs, revision, Timestamp::now());
-            SchedulerThread::new(scheduler, log, shared.clone(), 0).run(&queue);
+            let mut thread = SchedulerThread::new(scheduler, log, shared.clone(), 0);
+            let end = thread.run(&queue);
             shared.set_scheduler(None);
+
+            (end == End::Closed)
+                .then(|| StandaloneJobs { identity, state: thread.scheduler.into_state() })
         };
         threads.scheduler = Some(thread(run)?);
         Ok(())
@@ -344,6 +375,25 @@ impl JobService {
         Ok(())
     }
 
+    /// Lets the standalone scheduler commit its last changes before the cluster takes over. Its state
+    /// stays in memory, since a full node may have no room to replay the log.
+    fn close_standalone(
+        &self,
+        threads: &mut Threads,
+        directory: &Path,
+    ) -> Result<StandaloneJobs, String> {
+        self.shared.notify(Input::Close);
+        match threads.scheduler.take().map(JoinHandle::join) {
+            Some(Ok(Some(own))) => return Ok(own),
+            Some(Err(_)) => tracing::error!("the thread that schedules jobs has failed"),
+            Some(Ok(None)) | None => {}
+        }
+
+        let opened = self.open_log(threads, directory);
+        let (log, state) = opened.map_err(|error| format!("jobs: {error}"))?;
+        Ok(StandaloneJobs { identity: log.identity().to_owned(), state })
+    }
+
     /// Joins the cluster's Raft group `jobs`. Returns the services to offer on the peer port.
     ///
     /// # Errors
@@ -358,13 +408,8 @@ impl JobService {
         let group = Arc::new(runtime.block_on(group)?);
         group.reject_removed(is_removed);
         let mut threads = lock(&self.threads);
-        // Let the standalone scheduler commit its last changes before the cluster takes over.
-        self.shared.notify(Input::Close);
-        if threads.scheduler.take().is_some_and(|thread| thread.join().is_err()) {
-            tracing::error!("the thread that schedules jobs has failed");
-        }
-        let opened = LogFile::open(&directory, self.shared.options.random);
-        let identity = opened.map_err(|error| format!("jobs: {error}"))?.0.identity().to_owned();
+        let own = self.close_standalone(&mut threads, &directory)?;
+        let identity = own.identity.clone();
         lock(&self.shared.health).absent.clear();
         let clocks = Default::default();
         let member = Member {
@@ -385,7 +430,11 @@ impl JobService {
         member.runtime.spawn(member.endpoint.until_closed(member.clone().maintain(is_founder)));
         self.start_worker(&mut threads, &identity)?;
         let (shared, ending) = (self.shared.clone(), self.ending.clone());
-        threads.scheduler = Some(thread(move || schedule(&shared, &member, &directory, &ending))?);
+        threads.scheduler = Some(thread(move || {
+            adopt_own_jobs(&member, &directory, own, &ending);
+            schedule(&shared, &member, &directory, &ending);
+            None
+        })?);
         Ok(Services::from([
             (JOBS, group as Arc<dyn Service>),
             (JOB_CALLS, self.shared.clone() as Arc<dyn Service>),
@@ -393,9 +442,38 @@ impl JobService {
     }
 }
 
-fn thread(run: impl FnOnce() + Send + 'static) -> Result<JoinHandle<()>, String> {
+fn thread<T: Send + 'static>(
+    run: impl FnOnce() -> T + Send + 'static,
+) -> Result<JoinHandle<T>, String> {
     let started = std::thread::Builder::new().name("jobs".into()).spawn(run);
     started.map_err(|error| format!("jobs: {error}"))
+}
+
+/// Moves the jobs of a formerly standalone node into its new cluster, once it leads that. After an
+/// error, [`take_over`] continues from the log.
+fn adopt_own_jobs(member: &Member, directory: &Path, own: StandaloneJobs, ending: &Ending) {
+    while own.state != State::default() && member.machine.epoch() == 0 && !ending.is_soon() {
+        if member.group.status().leader == Some(member.node) {
+            if let Err(reason) = adopt_and_forget(member, directory, own, ending) {
+                tracing::warn!("the jobs of this node are not the cluster's yet: {reason}");
+            }
+            return;
+        }
+        std::thread::sleep(RETRY_DELAY);
+    }
+}
+
+fn adopt_and_forget(
+    member: &Member,
+    directory: &Path,
+    own: StandaloneJobs,
+    ending: &Ending,
+) -> Result<(), String> {
+    if adopt(member, own.state, || ending.is_soon()).map_err(|error| error.to_string())? {
+        LogFile::forget(directory, &own.identity).map_err(|error| error.to_string())?;
+        tracing::info!("the jobs of this node are the cluster's from here on");
+    }
+    Ok(())
 }
 
 /// Runs the scheduler whenever this node leads the Raft group `jobs`.
@@ -436,13 +514,12 @@ fn take_over(
     ending: &Arc<Ending>,
     ready: &mut Standby,
 ) -> Result<(), String> {
-    let Member { node, group, runtime, machine, .. } = member;
     let text = |error: LogError| error.to_string();
-    if machine.epoch() == 0 {
+    if member.machine.epoch() == 0 {
         let (log, state) = LogFile::open(directory, 0).map_err(|error| error.to_string())?;
-        if state != State::default() && adopt(group, runtime, *node, &state).map_err(text)? {
-            log.forget().map_err(|error| error.to_string())?;
-            tracing::info!("the jobs of this node are the cluster's from here on");
+        if state != State::default() {
+            let own = StandaloneJobs { identity: log.identity().to_owned(), state };
+            adopt_and_forget(member, directory, own, ending)?;
         }
     }
     let (mut log, state) = GroupLog::lead(member, ending.clone()).map_err(text)?;

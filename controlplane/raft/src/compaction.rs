@@ -13,7 +13,8 @@ use crate::NodeId;
 /// Log size that triggers a snapshot. A larger snapshot raises the limit to about half its size, so
 /// that it is not rewritten constantly. The log is in memory beside the state.
 pub(super) const MAX_BYTES: usize = 32 << 20;
-/// Log bytes retained after a snapshot, for followers that lag slightly.
+/// Log bytes retained after a snapshot, for followers that lag slightly. It is at most a quarter of
+/// the log's limit.
 const KEPT_BYTES: usize = 8 << 20;
 /// Log size above which an idle log is compacted, to free its memory.
 const IDLE_BYTES: usize = 2 * KEPT_BYTES;
@@ -34,7 +35,11 @@ pub(super) async fn compact_log(raft: Raft, log: LogStore, machine: Machine, nod
         log.set_limit(log_limit(machine.snapshot_bytes(), node));
 
         let outcome = tokio::select! {
-            () = wait(&log) => compact(&raft, log.last_before(KEPT_BYTES), &machine).await,
+            () = wait(&log) => {
+                // A snapshot covers only entries that are applied.
+                let last = log.last_before(KEPT_BYTES.min(log.limit() / 4));
+                compact(&raft, last.min(applied_index(&raft)), &machine).await
+            }
             index = machine.requested_compaction() => compact(&raft, index, &machine).await,
             index = machine.required_snapshot() => store_snapshot(&raft, &machine, index).await,
         };
@@ -51,7 +56,9 @@ struct GroupEnded;
 /// Replaces the entries up to the index `last` by a snapshot.
 async fn compact(raft: &Raft, last: Option<u64>, machine: &Machine) -> Result<(), GroupEnded> {
     let Some(last) = last else { return Ok(()) };
-    store_snapshot(raft, machine, last).await?;
+    if snapshot_index(raft) < Some(last) {
+        store_snapshot(raft, machine, last).await?;
+    }
 
     // Uncommitted entries stay. Without a majority, the log does not grow either.
     if snapshot_index(raft) >= Some(last) {
@@ -101,6 +108,10 @@ async fn wait(log: &LogStore) {
 /// (`before`) and end (`now`) of an [`IDLE`] period.
 fn is_idle(before: usize, now: usize) -> bool {
     now > IDLE_BYTES && now.abs_diff(before) <= now / IDLE_GROWTH
+}
+
+fn applied_index(raft: &Raft) -> Option<u64> {
+    raft.metrics().borrow_watched().last_applied.as_ref().map(|last| last.index)
 }
 
 fn snapshot_index(raft: &Raft) -> Option<u64> {

@@ -13,10 +13,10 @@ use crate::log_file::MIN_SEGMENT_BYTES;
 /// Space that entries leave free for a small snapshot, and for the segment that records the purge.
 const RESERVED_BYTES: u64 = 256 << 10;
 /// How long a rejection is reported. A leader repeats its message sooner.
-const REPORT_TIME: Duration = Duration::from_secs(10);
+pub(crate) const REPORT_TIME: Duration = Duration::from_secs(10);
 /// How long heartbeats are rejected after entries. A leader that needs this voter would otherwise
 /// report a quorum while nothing commits. It repeats entries within a second.
-const HEARTBEAT_REJECTION_TIME: Duration = Duration::from_secs(2);
+pub(crate) const HEARTBEAT_REJECTION_TIME: Duration = Duration::from_secs(2);
 /// The longest wait of a leader before it sends a rejected snapshot again.
 pub(crate) const MAX_SNAPSHOT_DELAY: Duration = Duration::from_secs(5);
 
@@ -31,7 +31,7 @@ pub(crate) fn available_bytes(dir: &Path) -> u64 {
     blocks.saturating_mul(volume.f_frsize)
 }
 
-/// A message of the leader, with the bytes that it adds to the disk.
+/// A message of the leader, with its size.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Message {
     Heartbeat,

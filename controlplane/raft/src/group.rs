@@ -5,10 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::fs::File;
+use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use base::room::{self, Need};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use openraft::errors::{ClientWriteError, ForwardToLeader, LinearizableReadError, RaftError};
@@ -21,11 +24,13 @@ use super::joint_consensus::complete_changes;
 use super::log_file::{self, FileJournal, Journal, Place};
 use super::log_store::LogStore;
 use super::machine::{Machine, StateMachine};
-use super::network::{APPEND, Dialer, Raft, SNAPSHOT, respond};
+use super::network::{APPEND, Dialer, Raft, SNAPSHOT, install_snapshot, respond};
 use super::reversion::{Floor, lift_floors};
 use super::types::{Command, NodeId, TypeConfig};
-use crate::disk_space::{Message, SpaceCheck};
-use crate::peer::{CallRejection, Caller, Endpoint, Service};
+use crate::disk_space::{Message, SpaceCheck, available_bytes};
+use crate::memory_check::{self, EarlyCompaction, MemoryCheck, Shortage};
+use crate::peer::{Body, CallRejection, Caller, Endpoint, Service};
+use crate::snapshot::{self, Content};
 use crate::storage_health::StorageHealth;
 
 /// Timeout for handling a call other than a snapshot, so that a stalled disk does not make
@@ -33,6 +38,8 @@ use crate::storage_health::StorageHealth;
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(10);
 /// A longer message of the leader has entries.
 const MAX_HEARTBEAT_BYTES: usize = 128;
+/// A shorter snapshot is always received into memory, so that it needs no space on a full disk.
+const MIN_SPOOLED_BYTES: usize = 1 << 20;
 /// How long a membership change waits for an earlier one to complete.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(5);
 const MEMBERSHIP_RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -64,7 +71,9 @@ pub struct Group {
     log_health: StorageHealth,
     snapshot_health: StorageHealth,
     space: SpaceCheck,
+    memory: MemoryCheck,
     is_removed: OnceLock<IsRemoved>,
+    log: LogStore,
     /// The writers of the Raft log and of the snapshot file, which [`Group::stop`] closes.
     files: (Arc<FileJournal>, Machine),
 }
@@ -142,11 +151,18 @@ impl Group {
             let floor = Arc::new(Floor::open(&dir).map_err(text)?);
 
             let config = config().validate().map_err(|error| error.to_string())?;
-            let dialer =
-                Dialer { endpoint, service, pools: Default::default(), floor: floor.clone() };
+            let dialer = Dialer {
+                endpoint,
+                service,
+                pools: Default::default(),
+                floor: floor.clone(),
+                early_compaction: Arc::new(EarlyCompaction::new(
+                    machine.compaction_requested.clone(),
+                )),
+            };
             let raft = Raft::new(node, Arc::new(config), dialer, store, machine.clone()).await;
             let raft = raft.map_err(|error| error.to_string())?;
-            tokio::spawn(compact_log(raft.clone(), log, machine, node));
+            tokio::spawn(compact_log(raft.clone(), log.clone(), machine, node));
             let last_contact: Arc<LastContact> = Arc::default();
             tokio::spawn(heartbeat::keep(raft.clone(), last_contact.clone()));
             tokio::spawn(complete_changes(raft.clone()));
@@ -160,7 +176,9 @@ impl Group {
                 log_health,
                 snapshot_health,
                 space: SpaceCheck::default(),
+                memory: MemoryCheck::default(),
                 is_removed: OnceLock::new(),
+                log,
                 files,
             })
         })
@@ -172,22 +190,85 @@ impl Group {
         self.is_removed.get_or_init(|| is_removed);
     }
 
-    /// Why this node cannot fully participate in Raft: the group has stopped, or a write is being
-    /// retried.
+    /// Why this node cannot fully participate in Raft: the group has stopped, a write is being
+    /// retried, or memory is lacking.
     pub fn failure(&self) -> Option<String> {
         let stopped = self.status().failed.map(|reason| format!("{reason}; restart the node"));
-        stopped.or_else(|| self.write_error())
+        let lacks_memory = || self.memory.error().map(|shortage| shortage.to_string());
+
+        stopped.or_else(|| self.write_error()).or_else(lacks_memory)
+    }
+
+    /// Checks that the caller is a member.
+    fn check_caller(&self, caller: Caller) -> Result<(), CallRejection> {
+        let node = caller.node.ok_or("only members of the cluster may ask for this")?;
+        // While it is a member of this group, its vote may be needed to remove it.
+        let is_removed = self.is_removed.get().is_some_and(|is_removed| is_removed(node));
+        if is_removed && !self.status().members.contains_key(&node) {
+            return Err(CallRejection::Removed(format!(
+                "node {node} was removed from the cluster"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Checks that the disk can store `bytes` of a call.
+    fn check_disk(&self, call: u8, bytes: usize) -> Result<(), CallRejection> {
+        let lacks_space = || self.check_space(call, bytes).err().map(|it| it.to_string());
+        match self.log_health.error().or_else(lacks_space) {
+            Some(error) => Err(self.reject(call, error)),
+            None => Ok(()),
+        }
+    }
+
+    /// Rejects a call. A leader that sends entries is still alive.
+    fn reject(&self, call: u8, reason: String) -> CallRejection {
+        if call == APPEND {
+            self.last_contact.receive();
+        }
+        reason.into()
     }
 
     /// Checks that the disk has room for a message of the leader.
-    fn check_space(&self, call: u8, bytes: usize) -> std::io::Result<()> {
-        let message = match call {
-            SNAPSHOT => Message::Snapshot(bytes as u64),
-            APPEND if bytes <= MAX_HEARTBEAT_BYTES => Message::Heartbeat,
-            APPEND if !self.files.0.has_room_for(bytes) => Message::Entries(bytes as u64),
-            _ => return Ok(()),
+    fn check_space(&self, call: u8, bytes: usize) -> io::Result<()> {
+        match leader_message(call, bytes) {
+            Some(Message::Entries(_)) if self.files.0.has_room_for(bytes) => Ok(()),
+            Some(message) => self.space.admit(&self.dir, message),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that the memory has room for a message of the leader, possibly after a compaction.
+    async fn check_memory(&self, message: Message) -> Result<(), Shortage> {
+        if matches!(message, Message::Entries(_)) {
+            memory_check::wait_for_room(&self.log).await;
+        }
+
+        let (_, machine) = &self.files;
+        let held_bytes = match message {
+            Message::Snapshot(_) => machine.snapshot_bytes() + self.log.bytes(),
+            Message::Heartbeat | Message::Entries(_) => 0,
         };
-        self.space.admit(&self.dir, message)
+        self.memory.admit(message, held_bytes as u64, std::time::Instant::now())
+    }
+
+    /// Whether a snapshot of this size is received into a file rather than into memory.
+    fn spools(&self, bytes: usize) -> bool {
+        let doubled = bytes.saturating_mul(2);
+        let fits_only_in_memory =
+            || available_bytes(&self.dir) < doubled as u64 && room::has(Need::Work, doubled);
+
+        bytes >= MIN_SPOOLED_BYTES
+            && !snapshot::fits_in_memory(bytes as u64)
+            && !fits_only_in_memory()
+    }
+
+    /// Writes a body to a file without a name.
+    async fn spool(&self, body: Body<'_>) -> io::Result<File> {
+        let path = self.dir.join(snapshot::FILE).with_extension("received");
+        let file = snapshot::create_unlinked(&path)?;
+
+        body.spool(file).await
     }
 
     /// The error of a failed log or snapshot write that this node or the leader still retries, if any.
@@ -205,6 +286,12 @@ impl Group {
     /// Begins to replace all applied entries by a snapshot, to free their disk space.
     pub fn compact(&self) {
         self.files.1.compaction_requested.notify_one();
+    }
+
+    /// Whether the node lacks memory that the next compaction will free. A caller that proposes
+    /// megabytes must wait meanwhile.
+    pub fn awaits_compaction(&self) -> bool {
+        memory_check::awaits_compaction(&self.log)
     }
 
     /// The size of the log and the snapshot on the disk. This blocks.
@@ -441,32 +528,73 @@ impl Service for Group {
         body: Vec<u8>,
     ) -> BoxFuture<'_, Result<Vec<u8>, CallRejection>> {
         async move {
-            let node = caller.node.ok_or("only members of the cluster may ask for this")?;
-            // While it is a member of this group, its vote may be needed to remove it.
-            let is_removed = self.is_removed.get().is_some_and(|is_removed| is_removed(node));
-            if is_removed && !self.status().members.contains_key(&node) {
-                return Err(CallRejection::Removed(format!(
-                    "node {node} was removed from the cluster"
-                )));
-            }
-            let lacks_space = || self.check_space(call, body.len()).err().map(|it| it.to_string());
-            if let Some(error) = self.log_health.error().or_else(lacks_space) {
-                if call == APPEND {
-                    self.last_contact.receive();
-                }
-                return Err(error.into());
-            }
-            let timeout =
-                if call == SNAPSHOT { Duration::from_millis(SNAPSHOT_MS) } else { HANDLER_TIMEOUT };
-            let timeout = timeout + crate::peer::time_for(body.len());
-            let response = tokio::time::timeout(
-                timeout,
-                respond(&self.raft, &self.last_contact, &self.floor, call, body),
-            );
-            Ok(response.await.map_err(|_| "the Raft group does not respond")??)
+            let bytes = body.len();
+            self.check_caller(caller)?;
+            self.check_disk(call, bytes)?;
+
+            let response = respond(&self.raft, &self.last_contact, &self.floor, call, body);
+            with_timeout(call, bytes, response).await
         }
         .boxed()
     }
+
+    fn receive<'a>(
+        &'a self,
+        caller: Caller,
+        call: u8,
+        body: Body<'a>,
+    ) -> BoxFuture<'a, io::Result<Result<Vec<u8>, CallRejection>>> {
+        async move {
+            if let Err(rejection) = self.check_caller(caller) {
+                return body.discard().await.map(|()| Err(rejection));
+            }
+
+            let bytes = body.length() as usize;
+            if let Some(message) = leader_message(call, bytes)
+                && let Err(shortage) = self.check_memory(message).await
+            {
+                return body.discard().await.map(|()| Err(self.reject(call, shortage.to_string())));
+            }
+            if call != SNAPSHOT || !self.spools(bytes) {
+                return Ok(self.respond(caller, call, body.read().await?).await);
+            }
+
+            // The disk holds the message beside the snapshot's file.
+            if let Err(rejection) = self.check_disk(call, bytes.saturating_mul(2)) {
+                return body.discard().await.map(|()| Err(rejection));
+            }
+
+            let file = self.spool(body).await.inspect_err(|error| {
+                tracing::warn!("cannot receive a snapshot in {}: {error}", self.dir.display());
+            })?;
+            let response = install_snapshot(&self.raft, Content::File(file));
+            Ok(with_timeout(call, bytes, response).await)
+        }
+        .boxed()
+    }
+}
+
+/// What a call with a body of `bytes` brings from the leader, if it is the leader's.
+fn leader_message(call: u8, bytes: usize) -> Option<Message> {
+    match call {
+        SNAPSHOT => Some(Message::Snapshot(bytes as u64)),
+        APPEND if bytes <= MAX_HEARTBEAT_BYTES => Some(Message::Heartbeat),
+        APPEND => Some(Message::Entries(bytes as u64)),
+        _ => None,
+    }
+}
+
+/// Waits for the response to a call with a body of `bytes`.
+async fn with_timeout(
+    call: u8,
+    bytes: usize,
+    response: impl Future<Output = Result<Vec<u8>, String>>,
+) -> Result<Vec<u8>, CallRejection> {
+    let timeout =
+        if call == SNAPSHOT { Duration::from_millis(SNAPSHOT_MS) } else { HANDLER_TIMEOUT };
+    let response = tokio::time::timeout(timeout + crate::peer::time_for(bytes), response);
+
+    Ok(response.await.map_err(|_| "the Raft group does not respond")??)
 }
 
 fn refused(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> ProposeError {

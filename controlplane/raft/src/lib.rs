@@ -19,6 +19,7 @@ mod joint_consensus;
 mod log_file;
 mod log_store;
 mod machine;
+mod memory_check;
 mod mutant;
 mod network;
 pub mod peer;
@@ -32,6 +33,7 @@ mod wire;
 
 pub use group::{Group, GroupStatus, IsRemoved, ProposeError, Settings};
 pub use machine::{SnapshotWriter, StateMachine};
+pub use memory_check::GrowthLimit;
 pub use stopped::{LogPosition, Replayed, replay};
 pub use types::NodeId;
 #[doc(hidden)]

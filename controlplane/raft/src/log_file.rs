@@ -12,7 +12,7 @@ pub(super) mod readable;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::{File, OpenOptions};
-use std::io;
+use std::io::{self, Read};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -373,22 +373,24 @@ fn read(place: &Place) -> io::Result<Found> {
     numbers.sort_unstable();
     let mut segments = Vec::new();
     for number in numbers {
-        let bytes = std::fs::read(path(place, number))?;
-        let header = FileHeader::decode(&bytes, FileKind::Raft);
+        let mut block = Vec::new();
+        File::open(path(place, number))?.take(BLOCK_BYTES as u64).read_to_end(&mut block)?;
+        let header = FileHeader::decode(&block, FileKind::Raft);
         let header = header.map_err(|error| invalid(place, number, &error.to_string()))?;
         if header.node != NodeId(place.directory) {
             return Err(invalid(place, number, "is of another data directory"));
         }
-        segments.push((number, header, bytes));
+        segments.push((number, header));
     }
     let mut found =
         Found { records: Vec::new(), closed: VecDeque::new(), frame: 1, position: Position(1) };
     // Segments that were removed count, too.
-    if let Some((_, first, _)) = segments.first() {
+    if let Some((_, first)) = segments.first() {
         (found.frame, found.position) = (first.first_frame, first.first_position);
     }
-    for (n, (number, header, bytes)) in segments.iter().enumerate() {
-        let end = segments.get(n + 1).map(|(_, next, _)| next.first_frame);
+    for (n, (number, header)) in segments.iter().enumerate() {
+        let end = segments.get(n + 1).map(|(_, next)| next.first_frame);
+        let bytes = std::fs::read(path(place, *number))?;
         let frames = bytes.get(BLOCK_BYTES..).unwrap_or_default();
         let before = found.records.len();
         let mut scan = SegmentScan::new(frames, Salt::new(header.salt), header.first_frame, end);

@@ -7,7 +7,9 @@ use std::io;
 use std::ops::RangeBounds;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
+use base::room;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend};
 
@@ -18,8 +20,11 @@ use super::log_file::{Done, Journal, Kind, Record};
 use super::types::{Entry, LogId, TypeConfig, Vote};
 use super::wire::Wire;
 
-/// Size from which a message to a follower takes no further entry. Both sides copy a message.
-const MAX_MESSAGE_BYTES: usize = 2 << 20;
+/// Size from which a message to a follower takes no further entry. The follower copies it three
+/// times, and may have little free memory.
+const MAX_MESSAGE_BYTES: usize = 512 << 10;
+/// Interval at which a log that does not grow is compared with its limit, which follows the room.
+const ROOM_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 struct Memory {
@@ -127,10 +132,17 @@ impl LogStore {
         self.limit.store(bytes, Ordering::Relaxed);
     }
 
+    /// The log size above which compaction is due. It is small while the node is short of memory.
+    pub(super) fn limit(&self) -> usize {
+        let limit = self.limit.load(Ordering::Relaxed);
+
+        if room::is_short() { limit.min(room::unit() / 2) } else { limit }
+    }
+
     /// Waits until the log exceeds its size limit.
     pub(super) async fn is_long(&self) {
         loop {
-            self.grown.notified().await;
+            let _ = tokio::time::timeout(ROOM_INTERVAL, self.grown.notified()).await;
             // The log may have been compacted since the notification.
             if self.exceeds_limit() {
                 return;
@@ -143,8 +155,8 @@ impl LogStore {
         self.memory().bytes
     }
 
-    fn exceeds_limit(&self) -> bool {
-        self.memory().bytes > self.limit.load(Ordering::Relaxed)
+    pub(super) fn exceeds_limit(&self) -> bool {
+        self.bytes() > self.limit()
     }
 
     /// The last index to purge so that about `bytes` of the newest entries remain.
@@ -246,7 +258,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             records.push(Record { kind: Kind::Entry, index, body: entry.to_bytes() });
             memory.add(entry);
         }
-        if memory.bytes > self.limit.load(Ordering::Relaxed) {
+        if memory.bytes > self.limit() {
             self.grown.notify_one();
         }
         // Under the lock, so that journal and memory have the same order.

@@ -1,18 +1,19 @@
 //! The state machine of a group as openraft drives it, and its snapshot on disk.
 
-use std::io;
+use std::io::{self, BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use atomic_file::stored_file;
+use base::room::{self, Need};
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::Notify;
 
 use super::compaction::MAX_BYTES;
-use super::snapshot::{self, FILE, Snapshot, SnapshotData, SnapshotHandle, invalid};
+use super::snapshot::{self, Content, FILE, Snapshot, SnapshotData, SnapshotHandle, invalid};
 use super::types::{Entry, LogId, Response, SnapshotMeta, StoredMembership, TypeConfig};
 use super::wire::Wire;
 use crate::storage_health::StorageHealth;
@@ -41,6 +42,17 @@ pub trait StateMachine: Send + 'static {
     /// # Errors
     /// If the snapshot does not decode.
     fn restore(&mut self, snapshot: &[u8]) -> Result<(), String>;
+
+    /// Like [`Self::restore`], on a node whose memory has no room for the snapshot, or for a second
+    /// state. An error may leave any state.
+    ///
+    /// # Errors
+    /// If the snapshot cannot be read, or does not decode.
+    fn restore_in_place(&mut self, snapshot: &mut dyn BufRead) -> io::Result<()> {
+        let mut bytes = Vec::new();
+        snapshot.read_to_end(&mut bytes)?;
+        self.restore(&bytes).map_err(invalid)
+    }
 
     /// Applies a command of a stopped node's log, which may lack earlier ones.
     fn apply_despite_gaps(&mut self, command: &[u8]) {
@@ -119,10 +131,10 @@ impl Machine {
         SnapshotHandle { meta, snapshot: SnapshotData::Stored(self.file.clone()) }
     }
 
-    /// Stores a snapshot that is in memory. Blocks until the disk accepts it.
+    /// Stores a snapshot of the leader. Blocks until the disk accepts it.
     pub(super) fn save(&self, snapshot: &Snapshot) {
         self.health.retry(&self.file.display().to_string(), || {
-            self.write(&snapshot.meta, |to| to.write_all(&snapshot.snapshot))
+            self.write(&snapshot.meta, |to| snapshot.snapshot.write_to(to))
         });
     }
 
@@ -220,7 +232,10 @@ impl Machine {
 
     fn restore(&self, snapshot: &Snapshot) -> io::Result<()> {
         let mut state = self.state();
-        state.machine.restore(&snapshot.snapshot).map_err(invalid)?;
+        match &snapshot.snapshot {
+            Content::Memory(bytes) => state.machine.restore(bytes).map_err(invalid)?,
+            Content::File(file) => state.machine.restore_in_place(&mut BufReader::new(file))?,
+        }
         state.meta = snapshot.meta.clone();
         Ok(())
     }
@@ -231,6 +246,12 @@ impl RaftSnapshotBuilder<TypeConfig> for Machine {
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotHandle> {
         let machine = self.clone();
+        // Without room, new entries wait for this snapshot, and a new thread would touch another heap.
+        if !room::has(Need::Write, 0) {
+            let build = move || machine.handle(machine.save_current());
+            return Ok(tokio::task::spawn_blocking(build).await?);
+        }
+
         let build = move || {
             // The nice value is per thread and cannot be lowered again, so a pool thread won't do.
             let _ = rustix::process::nice(SNAPSHOT_NICE);

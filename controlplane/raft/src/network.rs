@@ -1,6 +1,7 @@
 //! openraft's RPCs: the client side, and the handler for incoming calls.
 
 use std::collections::HashMap;
+use std::fs::File;
 use std::io;
 use std::sync::Arc;
 
@@ -15,10 +16,11 @@ use openraft::{BasicNode, OptionalSend, RaftNetworkV2, StorageError};
 
 use super::heartbeat::LastContact;
 use super::machine::Machine;
-use super::snapshot::{self, SnapshotData, SnapshotHandle, split_head};
+use super::snapshot::{self, Content, SnapshotData, SnapshotHandle, invalid};
 use super::types::{LogId, NodeId, TypeConfig, Vote};
 use super::wire::Wire;
 use crate::disk_space::MAX_SNAPSHOT_DELAY;
+use crate::memory_check::EarlyCompaction;
 use crate::peer::{Endpoint, rejection_message, time_for};
 use crate::pool::Pool;
 use crate::reversion::Floor;
@@ -41,6 +43,7 @@ pub(super) struct Dialer {
     pub(super) service: u8,
     pub(super) pools: HashMap<NodeId, Arc<Pool>>,
     pub(super) floor: Arc<Floor>,
+    pub(super) early_compaction: Arc<EarlyCompaction>,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Dialer {
@@ -52,7 +55,7 @@ impl RaftNetworkFactory<TypeConfig> for Dialer {
             Arc::new(Pool::new(self.endpoint.clone(), id, &node.addr, self.service))
         });
         self.pools.insert(id, pool.clone());
-        Member { pool, floor: self.floor.clone() }
+        Member { pool, floor: self.floor.clone(), early_compaction: self.early_compaction.clone() }
     }
 }
 
@@ -61,6 +64,7 @@ pub(super) struct Member {
     pool: Arc<Pool>,
     /// The floor of this node, not of the other member.
     floor: Arc<Floor>,
+    early_compaction: Arc<EarlyCompaction>,
 }
 
 fn decode_response<A: Wire>(response: io::Result<Vec<u8>>) -> io::Result<A> {
@@ -74,8 +78,10 @@ impl Member {
         call: u8,
         request: &impl Wire,
     ) -> Result<A, RPCError<TypeConfig>> {
-        let response = decode_response(self.pool.call(call, request.to_bytes()).await);
-        response.map_err(|error| match error.kind() {
+        let response = self.pool.call(call, request.to_bytes()).await;
+        self.early_compaction.observe(&response);
+
+        decode_response(response).map_err(|error| match error.kind() {
             // openraft backs off after `Unreachable`, but retries a timeout at once.
             io::ErrorKind::TimedOut => RPCError::Network(NetworkError::new(&error)),
             _ => RPCError::Unreachable(Unreachable::new(&error)),
@@ -174,19 +180,21 @@ impl RaftNetworkV2<TypeConfig> for Member {
         let send = async {
             self.pool.check_reachable().await.map_err(unreachable)?;
             // On a blocking thread, so that heartbeats continue.
-            let encoded = tokio::task::spawn_blocking(move || encode_snapshot(vote, snapshot));
-            let body =
-                encoded.await.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
-                    StorageError::read_snapshot(None, TypeConfig::err_from_error(&error))
-                })?;
-            let response = self.pool.call_within(SNAPSHOT, &body, option.soft_ttl()).await;
+            let opened = tokio::task::spawn_blocking(move || open_stored(&snapshot.snapshot));
+            let file = opened.await.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
+                StorageError::read_snapshot(None, TypeConfig::err_from_error(&error))
+            })?;
+
+            // The file begins with the metadata, like the rest of the message.
+            let bytes = file.metadata().map_err(unreachable)?.len();
+            let vote = vote.to_bytes();
+            let response = self.pool.call_with_file(SNAPSHOT, &vote, file, option.soft_ttl()).await;
 
             // A member without room rejects a snapshot only after it has received all of it.
             if response.as_ref().is_err_and(|error| rejection_message(error).is_some()) {
-                let delay = time_for(body.len()).min(MAX_SNAPSHOT_DELAY);
-                drop(body);
-                tokio::time::sleep(delay).await;
+                tokio::time::sleep(time_for(bytes as usize).min(MAX_SNAPSHOT_DELAY)).await;
             }
+            self.early_compaction.observe(&response);
             decode_response(response).map_err(unreachable)
         };
         tokio::select! {
@@ -207,22 +215,32 @@ impl RaftNetworkV2<TypeConfig> for Member {
     }
 }
 
-fn encode_snapshot(vote: Vote, handle: SnapshotHandle) -> io::Result<Vec<u8>> {
-    let snapshot = snapshot::load(handle)?;
-    let head = [vote.to_bytes(), snapshot.meta.to_bytes()].concat();
-
-    // In place, since a copy would double the memory.
-    let mut body = snapshot.snapshot;
-    body.reserve_exact(head.len());
-    body.extend_from_slice(&head);
-    body.rotate_right(head.len());
-    Ok(body)
+/// Opens the snapshot that openraft wants to send. It may have been replaced by a newer one.
+fn open_stored(snapshot: &SnapshotData) -> io::Result<File> {
+    match snapshot {
+        SnapshotData::Stored(path) => snapshot::open(path)?.ok_or_else(|| snapshot::missing(path)),
+        SnapshotData::Received(_) => Err(io::Error::other("the snapshot is not stored")),
+    }
 }
 
-fn decode_snapshot(body: Vec<u8>) -> Option<(Vote, SnapshotHandle)> {
-    let (vote, rest) = split_head(body)?;
-    let (meta, state) = split_head(rest)?;
-    Some((vote, SnapshotHandle { meta, snapshot: SnapshotData::Received(state) }))
+fn decode_snapshot(mut body: Content) -> io::Result<(Vote, SnapshotHandle)> {
+    let undecodable = || invalid("the request does not decode".into());
+    let vote = body.take_head()?.ok_or_else(undecodable)?;
+    let meta = body.take_head()?.ok_or_else(undecodable)?;
+
+    Ok((vote, SnapshotHandle { meta, snapshot: SnapshotData::Received(body) }))
+}
+
+/// Handles the call [`SNAPSHOT`].
+pub(super) async fn install_snapshot(raft: &Raft, body: Content) -> Result<Vec<u8>, String> {
+    let decoded = tokio::task::spawn_blocking(move || decode_snapshot(body));
+    let (vote, snapshot) = decoded.await.map_err(text)?.map_err(text)?;
+
+    Ok(raft.install_full_snapshot(vote, snapshot).await.map_err(text)?.to_bytes())
+}
+
+fn text(error: impl std::fmt::Display) -> String {
+    error.to_string()
 }
 
 /// Handles a Raft RPC from another member. Messages from the leader are recorded in `last_contact`.
@@ -236,9 +254,6 @@ pub(super) async fn respond(
     fn decoded<A: Wire>(body: &[u8]) -> Result<A, String> {
         A::from_bytes(body).ok_or_else(|| "the request does not decode".into())
     }
-    fn text(error: impl std::fmt::Display) -> String {
-        error.to_string()
-    }
     let admitted = |request: VoteRequest<TypeConfig>| match floor.admits(request.last_log_id) {
         true => Ok(request),
         false => Err(BELOW_FLOOR),
@@ -246,7 +261,10 @@ pub(super) async fn respond(
 
     Ok(match call {
         APPEND => {
-            let appended = raft.append_entries(decoded(&body)?).await.map_err(text)?;
+            let request = decoded(&body)?;
+            drop(body);
+
+            let appended = raft.append_entries(request).await.map_err(text)?;
             if !matches!(appended, AppendEntriesResponse::HigherVote(_)) {
                 last_contact.receive();
             }
@@ -254,12 +272,7 @@ pub(super) async fn respond(
         }
         VOTE => raft.vote(admitted(decoded(&body)?)?).await.map_err(text)?.to_bytes(),
         PRE_VOTE => raft.pre_vote(admitted(decoded(&body)?)?).await.map_err(text)?.to_bytes(),
-        SNAPSHOT => {
-            let decoded = tokio::task::spawn_blocking(move || decode_snapshot(body));
-            let (vote, snapshot) =
-                decoded.await.map_err(text)?.ok_or("the request does not decode")?;
-            raft.install_full_snapshot(vote, snapshot).await.map_err(text)?.to_bytes()
-        }
+        SNAPSHOT => install_snapshot(raft, Content::Memory(body)).await?,
         TRANSFER => {
             let response = raft.handle_transfer_leader(decoded(&body)?).await.map_err(text)?;
             response.map_err(text)?;

@@ -4,6 +4,7 @@
 //! Connecting takes three round trips, so connections are pooled, and an abandoned RPC runs to
 //! completion to keep its connection reusable.
 
+use std::fs::File;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -42,25 +43,32 @@ impl Pool {
     /// Calls the node. If the future is dropped, the call still completes and its connection is reused.
     pub(crate) async fn call(self: &Arc<Self>, call: u8, body: Vec<u8>) -> io::Result<Vec<u8>> {
         let pool = self.clone();
-        tokio::spawn(async move { pool.call_within(call, &body, CALL_TIMEOUT).await }).await?
+        tokio::spawn(async move { pool.exchange(call, &body).await }).await?
     }
 
-    /// Calls the node. If the future is dropped, the call is aborted and its connection is closed.
-    pub(crate) async fn call_within(
-        &self,
-        call: u8,
-        body: &[u8],
-        timeout: Duration,
-    ) -> io::Result<Vec<u8>> {
+    async fn exchange(&self, call: u8, body: &[u8]) -> io::Result<Vec<u8>> {
         let idle = self.idle().pop();
         let mut peer =
             idle.unwrap_or_else(|| Peer::new(self.endpoint.clone(), self.node, &self.address));
-        let response = peer.call(self.service, call, body, timeout).await;
+        let response = peer.call(self.service, call, body, CALL_TIMEOUT).await;
         let mut idle = self.idle();
         if peer.is_connected() && idle.len() < MAX_IDLE {
             idle.push(peer);
         }
         response
+    }
+
+    /// Calls the node with `prefix` and the rest of `file`. If the future is dropped, the call is
+    /// aborted.
+    pub(crate) async fn call_with_file(
+        &self,
+        call: u8,
+        prefix: &[u8],
+        file: File,
+        timeout: Duration,
+    ) -> io::Result<Vec<u8>> {
+        let peer = Peer::new(self.endpoint.clone(), self.node, &self.address);
+        peer.call_with_file(self.service, call, prefix, file, timeout).await
     }
 
     /// Checks that the node accepts a new connection, before an expensive call is prepared.

@@ -10,7 +10,7 @@ use serde::Serialize;
 use crate::log_file::readable::ReadableLog;
 use crate::log_store;
 use crate::machine::StateMachine;
-use crate::snapshot::{self, FILE};
+use crate::snapshot::FILE;
 use crate::types::{Entry, NodeId, SnapshotMeta};
 use crate::wire::Wire;
 
@@ -55,7 +55,7 @@ pub fn replay(
     let mut may_be_altered = false;
     let meta = match stored_file::read_bytes(&file, FILE) {
         Ok(None) => None,
-        Ok(Some(bytes)) => Some(restore_snapshot(&file, bytes, machine)?),
+        Ok(Some(bytes)) => Some(restore_snapshot(&file, &bytes, machine)?),
         Err(newer @ FileError::Newer(_)) => return Err(io::Error::other(newer)),
         Err(error) => {
             let bytes = log.read_file(&file).unwrap_or_default();
@@ -109,12 +109,13 @@ fn is_continued_by(meta: &SnapshotMeta, entries: &[Entry]) -> bool {
 
 fn restore_snapshot(
     file: &Path,
-    bytes: Vec<u8>,
+    bytes: &[u8],
     machine: &mut dyn StateMachine,
 ) -> io::Result<SnapshotMeta> {
     // The checksum is correct, so content that does not decode is of a newer release.
     let newer = || io::Error::other(FileError::Newer(file.to_owned()));
-    let (meta, state) = snapshot::split_head(bytes).ok_or_else(newer)?;
-    machine.restore(&state).map_err(|_| newer())?;
+    let mut state = bytes;
+    let meta = SnapshotMeta::take(&mut state).ok_or_else(newer)?;
+    machine.restore(state).map_err(|_| newer())?;
     Ok(meta)
 }

@@ -201,7 +201,7 @@ fn a_failed_write_is_reported_and_retried() {
 fn an_older_snapshot_never_replaces_a_newer_one() {
     use openraft::vote::leader_id_std::CommittedLeaderId;
 
-    use super::snapshot::{FILE, Snapshot, read};
+    use super::snapshot::{Content, FILE, Snapshot, read};
     use super::types::{LogId, SnapshotMeta};
     let dir = Folder::new();
     let machine = Machine::open(&dir.0, Box::new(Memory::default())).unwrap();
@@ -209,7 +209,7 @@ fn an_older_snapshot_never_replaces_a_newer_one() {
         let last_log_id = Some(LogId { leader_id: CommittedLeaderId { term: 1 }, index });
         Snapshot {
             meta: SnapshotMeta { last_log_id, ..SnapshotMeta::default() },
-            snapshot: vec![index as u8; 1 << 20],
+            snapshot: Content::Memory(vec![index as u8; 1 << 20]),
         }
     };
     std::thread::scope(|scope| {
@@ -219,7 +219,10 @@ fn an_older_snapshot_never_replaces_a_newer_one() {
         }
     });
     machine.save(&snapshot(5));
-    assert!(read(&dir.0.join(FILE)).unwrap().unwrap().snapshot == snapshot(9).snapshot);
+
+    let mut stored = Vec::new();
+    read(&dir.0.join(FILE)).unwrap().unwrap().snapshot.write_to(&mut stored).unwrap();
+    assert!(stored == vec![9; 1 << 20]);
 }
 
 #[test]

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use atomic_file::stored_file::PreparedFile;
+use base::room::{self, Need, STEP_BYTES};
 use documents::configuration::{AuditEntry, ConfigState, LoadedConfiguration, Writer};
 use documents::resources::SourceText;
 use futures_util::FutureExt;
@@ -211,7 +212,8 @@ impl ControlPlane {
         if self.cluster()?.is_none() {
             let directory =
                 self.home.directory().map_err(|reason| WriteError::Refused(reason.into()))?;
-            self.listen()
+            self.check_room_to_bootstrap(directory)
+                .and_then(|()| self.listen())
                 .and_then(|listener| self.found(directory, listener))
                 .map_err(WriteError::Refused)?;
         }
@@ -246,6 +248,24 @@ impl ControlPlane {
         self.belong(cluster);
         tracing::info!("this node is the first of a cluster; others reach it on {address}");
         Ok(())
+    }
+
+    /// The documents and the history of jobs each enter a new cluster as one entry of its logs.
+    fn check_room_to_bootstrap(&self, directory: &Path) -> Result<(), String> {
+        /// An entry is in memory decoded, encoded, and in the buffers of the log.
+        const COPIES: u64 = 6;
+
+        let documents = config_store::served_file(directory).metadata().map_or(0, |it| it.len());
+        let bytes = (COPIES * documents.max(self.jobs.usage().history_bytes)) as usize;
+        if bytes < STEP_BYTES || room::has(Need::Work, bytes) {
+            return Ok(());
+        }
+
+        Err(format!(
+            "this node needs {} MiB of free memory to move its documents and runs into a cluster; \
+             see `corelane status --budgets`",
+            bytes.div_ceil(1 << 20)
+        ))
     }
 
     pub(super) fn listen(&self) -> Result<TcpListener, String> {

@@ -7,7 +7,7 @@
 
 use std::fmt;
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -20,7 +20,7 @@ use crate::{AtomicFile, PRIVATE};
 const MAGIC: &str = "corelane";
 /// The file format version. There has been only one so far.
 const VERSION: &str = "1";
-/// Size of the write buffer.
+/// Size of the buffer for writing or verifying a file.
 const BUFFER: usize = 64 << 10;
 /// A large file is synced after this many bytes. One sync of hundreds of megabytes would stall the
 /// syncs of a Raft log on the same disk.
@@ -169,6 +169,37 @@ pub fn body(path: &Path) -> io::Result<impl Read> {
     Ok(file)
 }
 
+/// Verifies a file without holding it in memory, and returns it positioned at its content. `None` if
+/// the file does not exist.
+///
+/// # Errors
+/// If the file is damaged or unreadable.
+pub fn open(path: &Path, kind: &str) -> Result<Option<File>, FileError> {
+    let io = |error| FileError::Io(path.to_owned(), error);
+    let mut reader = match File::open(path) {
+        Ok(file) => BufReader::with_capacity(BUFFER, file),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(io(error)),
+    };
+
+    let mut line = Vec::new();
+    reader.by_ref().take(BUFFER as u64).read_until(b'\n', &mut line).map_err(io)?;
+
+    let mut sum = 0;
+    let mut length = 0;
+    while let piece @ [_, ..] = reader.fill_buf().map_err(io)? {
+        let bytes = piece.len();
+        sum = crc32c::crc32c_append(sum, piece);
+        length += bytes;
+        reader.consume(bytes);
+    }
+    check_header(path, kind, &line, sum, length)?;
+
+    let mut file = reader.into_inner();
+    file.seek(SeekFrom::Start(line.len() as u64)).map_err(io)?;
+    Ok(Some(file))
+}
+
 /// Reads and verifies a file. Returns its bytes and the offset at which its content begins.
 fn read_checked(path: &Path, kind: &str) -> Result<Option<(Vec<u8>, usize)>, FileError> {
     let bytes = match std::fs::read(path) {
@@ -176,9 +207,23 @@ fn read_checked(path: &Path, kind: &str) -> Result<Option<(Vec<u8>, usize)>, Fil
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(FileError::Io(path.to_owned(), error)),
     };
+
+    let start = bytes.iter().position(|byte| *byte == b'\n').map_or(0, |end| end + 1);
+    let (line, body) = bytes.split_at(start);
+    check_header(path, kind, line, crc32c::crc32c(body), body.len())?;
+    Ok(Some((bytes, start)))
+}
+
+/// Checks that a file's first `line` announces content of this kind, checksum and length.
+fn check_header(
+    path: &Path,
+    kind: &str,
+    line: &[u8],
+    content_sum: u32,
+    content_length: usize,
+) -> Result<(), FileError> {
     let damaged = |reason| FileError::Damaged(path.to_owned(), reason);
-    let end = bytes.iter().position(|byte| *byte == b'\n').ok_or(damaged("no first line"))?;
-    let (head, body) = (&bytes[..end], &bytes[end + 1..]);
+    let head = line.strip_suffix(b"\n").ok_or(damaged("no first line"))?;
     let head = std::str::from_utf8(head).map_err(|_| damaged("its first line is no text"))?;
     let words: Vec<&str> = head.split(' ').collect();
     let [MAGIC, its_kind, version, sum, length] = words[..] else {
@@ -190,11 +235,11 @@ fn read_checked(path: &Path, kind: &str) -> Result<Option<(Vec<u8>, usize)>, Fil
     if version != VERSION {
         return Err(FileError::Newer(path.to_owned()));
     }
-    if length.parse() != Ok(body.len()) {
+    if length.parse() != Ok(content_length) {
         return Err(damaged("its length has changed"));
     }
-    if u32::from_str_radix(sum, 16) != Ok(crc32c::crc32c(body)) {
+    if u32::from_str_radix(sum, 16) != Ok(content_sum) {
         return Err(damaged("its checksum is another"));
     }
-    Ok(Some((bytes, end + 1)))
+    Ok(())
 }

@@ -53,7 +53,7 @@ const MIN_ROUND_BYTES: usize = 1 << 20;
 /// Size of a round near the container's limit, where each is loaded before the next one is sent.
 const TIGHT_ROUND_BYTES: usize = 32 << 10;
 /// The memory that the store may need for each byte of records.
-const MAX_EXPANSION: usize = 8;
+pub const MAX_EXPANSION: usize = 8;
 /// The copies of a record while it loads: in the file's buffer, in a ring, and in the store.
 const RECORD_COPIES: usize = 3;
 /// Size from which a record is loaded only if the container has room for it. The heap's free memory

@@ -17,6 +17,10 @@ const MIN_VALIDITY_NS: u64 = 50_000;
 const FOREIGN_MAJORITY_MARK: u64 = 475;
 /// The least free memory, in units, of which the buffers of sockets get their share.
 const SOCKET_ROOM_UNITS: u64 = 8;
+/// The free memory, in units, below which the top of a heap keeps only [`MIN_FREE_TOP_BYTES`].
+const FREE_TOP_UNITS: u64 = 4;
+/// glibc's padding of each heap.
+const MIN_FREE_TOP_BYTES: u64 = 128 << 10;
 /// Stands for a memory that nothing limits.
 const UNLIMITED: u64 = u64::MAX;
 
@@ -29,6 +33,8 @@ pub(super) struct RoomSource {
     started: Instant,
     free: AtomicU64,
     unit: AtomicU64,
+    /// The free bytes that the top of each heap may keep.
+    free_top: AtomicU64,
     /// The nanoseconds since `started` at which the reading began.
     measured_at: AtomicU64,
     /// The nanoseconds since `started` by which the shards could have used up `free`.
@@ -50,6 +56,7 @@ pub(crate) fn install_source(gauge: MemoryGauge) {
         started: Instant::now(),
         free: AtomicU64::new(UNLIMITED),
         unit: AtomicU64::new(0),
+        free_top: AtomicU64::new(0),
         measured_at: AtomicU64::new(0),
         valid_until: AtomicU64::new(0),
         shards: AtomicU64::new(1),
@@ -121,8 +128,12 @@ impl RoomSource {
         }
 
         let unit = Room::unit_of(reading.limit);
-        if self.unit.swap(unit, Relaxed) != unit {
-            dataplane::trim::limit_free_top(unit as usize / 2);
+        self.unit.store(unit, Relaxed);
+
+        // Each of the many heaps may keep this much, so it must stop growing before the reserve.
+        let free_top = if free < FREE_TOP_UNITS * unit { MIN_FREE_TOP_BYTES } else { unit / 2 };
+        if self.free_top.swap(free_top, Relaxed) != free_top {
+            dataplane::trim::limit_free_top(free_top as usize);
         }
 
         self.free.store(free, Relaxed);

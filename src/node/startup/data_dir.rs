@@ -60,6 +60,14 @@ pub(crate) fn is_of_cluster(directory: &Path) -> bool {
     directory.join(CLUSTER).exists()
 }
 
+/// The size of the files that a node reads at its start.
+pub(crate) fn stored_bytes(directory: &Path) -> u64 {
+    let entries = SUBDIRS.iter().flat_map(|name| fs::read_dir(directory.join(name)).ok());
+    let files = entries.flatten().flatten().filter_map(|file| file.metadata().ok());
+
+    files.map(|file| file.len()).sum()
+}
+
 /// Whether an inaccessible data directory may contain files, which would appear lost if the node
 /// started without it.
 pub(crate) fn may_have_files(directory: &Path) -> bool {

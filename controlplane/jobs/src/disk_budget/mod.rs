@@ -138,7 +138,9 @@ impl Watcher {
         usage.config_log_bytes = config_log_bytes;
         drop(usage);
 
-        let is_writing = member.is_none_or(|member| member.group.failure().is_none());
+        let is_writing = member.is_none_or(|it| {
+            it.group.status().failed.is_none() && it.group.write_error().is_none()
+        });
         let volume = self.reserve.volume().ok().flatten();
         let limit = |volume| if is_writing { task_limit(volume, task_bytes) } else { CANNOT_WRITE };
         *lock(&shared.disk.limit) = volume.as_ref().map(limit);

@@ -6,7 +6,7 @@
 //! ```
 
 use std::ffi::CStr;
-use std::io::{self, Write};
+use std::io::{self, BufRead, Read, Write};
 
 use crate::state::Change;
 use crate::tasks::{Rows, TaskChange};
@@ -45,6 +45,24 @@ pub(super) fn split(bytes: &[u8]) -> (&[u8], impl Iterator<Item = Rows>) {
         Some(Rows(rest.split_off(..length as usize)?.into()))
     });
     (json, rows)
+}
+
+/// Reads the rows after the JSON that `from` has just given, and passes them on one by one.
+pub(super) fn read(from: &mut dyn BufRead, mut take: impl FnMut(Rows)) -> io::Result<()> {
+    from.skip_until(0)?;
+
+    while !from.fill_buf()?.is_empty() {
+        let mut length = [0; 4];
+        from.read_exact(&mut length)?;
+
+        let length = u32::from_le_bytes(length).into();
+        let mut rows = Vec::new();
+        if Read::take(&mut *from, length).read_to_end(&mut rows)? as u64 != length {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        take(Rows(rows.into()));
+    }
+    Ok(())
 }
 
 /// Completes decoded changes with their rows.

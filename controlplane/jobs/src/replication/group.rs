@@ -3,10 +3,12 @@
 //! A scheduler first starts a new epoch. Changes from an earlier epoch have no effect, so a
 //! partitioned node cannot launch anything.
 
+use std::io::{self, BufRead};
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use base::room::{self, Need, Reservation};
 use raft::{Group, NodeId, ProposeError, SnapshotWriter, StateMachine};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
@@ -50,7 +52,8 @@ enum Command {
         /// The changes, in the order in which they apply.
         changes: Vec<Change>,
     },
-    /// Imports the state that the first node had before the cluster existed.
+    /// Imports the state that the first node had before the cluster existed. Its tasks may follow as
+    /// changes of epoch 0.
     Adopt(Vec<Change>),
 }
 
@@ -239,6 +242,27 @@ impl StateMachine for JobsMachine {
         Ok(())
     }
 
+    fn restore_in_place(&mut self, snapshot: &mut dyn BufRead) -> io::Result<()> {
+        // Readers wait, so that none sees the empty state.
+        let mut committed = self.committed();
+        let freed_bytes = std::mem::take(&mut committed.state).tasks().usage().bytes;
+        room::reclaim();
+
+        // Keys must not take the memory of the old tasks meanwhile.
+        let reserved = Reservation::new(Need::Work, freed_bytes.min(room::left(Need::Write)));
+
+        let mut json = serde_json::Deserializer::from_reader(&mut *snapshot);
+        let StoredSnapshot { epoch, mut state } = StoredSnapshot::deserialize(&mut json)?;
+        attachments::read(snapshot, |rows| {
+            reserved.iter().for_each(|reserved| reserved.claim_part(rows.0.len()));
+            Arc::make_mut(&mut state).apply(Change::Task(TaskChange::Add { rows }));
+            room::release();
+        })?;
+
+        *committed = CommittedState { epoch, state };
+        Ok(())
+    }
+
     /// If damage has lost the start of an epoch, the changes of that epoch still apply.
     fn apply_despite_gaps(&mut self, command: &[u8]) {
         let Some(command) = Command::decode(command) else { return };
@@ -360,7 +384,8 @@ impl Log for GroupLog {
             own.share_ended_runs(state, changes);
 
             let is_due = self.tasks_changed.is_some_and(|it| it.elapsed() > TASK_SHARE_INTERVAL);
-            if is_due || self.unshared_bytes > MAX_UNSHARED_BYTES {
+            let max_bytes = if room::is_short() { 0 } else { MAX_UNSHARED_BYTES };
+            if is_due || self.unshared_bytes > max_bytes {
                 own.share_tasks(state);
                 self.tasks_changed = None;
                 self.unshared_bytes = 0;
@@ -427,16 +452,49 @@ async fn decide(
     }
 }
 
-/// Imports the jobs of a formerly standalone node into the group. Returns false if the group
-/// already has state.
+/// Imports the jobs of a formerly standalone node into the group, or completes an interrupted import.
+/// Returns false if the group has had a scheduler.
 ///
-/// # Errors If this node is not the leader.
+/// # Errors If this node is not the leader, or `gives_up`.
 pub(crate) fn adopt(
-    group: &Group,
-    runtime: &Handle,
-    node: NodeId,
-    state: &State,
+    member: &Member,
+    state: State,
+    gives_up: impl Fn() -> bool,
 ) -> Result<bool, LogError> {
+    let Member { group, runtime, node, machine, .. } = member;
+    let commit = |command| runtime.block_on(decide(group, *node, command, || false));
+
+    // This entry has no effect if an earlier import has stored it.
+    commit(encode_adoption(&state, *node)?)?;
+    if machine.epoch() > 0 {
+        return Ok(false);
+    }
+
+    // The tasks move in pieces, since the node may have no room for a second copy.
+    let adopted = machine.lock_state().tasks().clone();
+    for rows in state.into_tasks().into_rows_missing_in(adopted) {
+        while group.awaits_compaction() && !gives_up() {
+            std::thread::sleep(LOOK / 10);
+        }
+        if gives_up() {
+            return Err(LogError::Lost("the node is shutting down".into()));
+        }
+        // The rows return on another thread's heap.
+        if !room::has(Need::Write, 0) {
+            room::reclaim();
+        }
+
+        let changes = &[Change::Task(TaskChange::Add { rows })];
+        match commit(encode(&CommandRef::Change { epoch: 0, changes }, changes)?)? {
+            Response::Done => {}
+            other => return Err(LogError::Lost(format!("unexpected answer {other:?}"))),
+        }
+    }
+    Ok(true)
+}
+
+/// Encodes [`Command::Adopt`] with all of a standalone node's state except its tasks.
+fn encode_adoption(state: &State, node: NodeId) -> Result<Vec<u8>, LogError> {
     // Nodes below feature level 7 may join the new cluster, and could not read a restore's progress.
     // But a restore that bootstraps the cluster for its identity still holds its tasks with that.
     let is_portable = |change: &Change| match change {
@@ -444,7 +502,7 @@ pub(crate) fn adopt(
         _ => true,
     };
 
-    let changes = state.snapshot().filter(is_portable).map(|change| match change {
+    let changes = state.snapshot_without_tasks().filter(is_portable).map(|change| match change {
         Change::Run(id, mut run) => {
             let tries = run.tries.map_or(0, |tries| tries.count);
             run.workers = (1..=tries).map(|_| WorkerId(node)).collect();
@@ -453,8 +511,7 @@ pub(crate) fn adopt(
         change => change,
     });
     let changes: Vec<Change> = changes.collect();
-    let command = encode(&CommandRef::Adopt(&changes), &changes)?;
-    Ok(runtime.block_on(decide(group, node, command, || false))? == Response::Done)
+    encode(&CommandRef::Adopt(&changes), &changes)
 }
 
 #[cfg(test)]
@@ -485,7 +542,43 @@ mod tests {
         machine.snapshot()(&mut snapshot).unwrap();
         restored.restore(&snapshot).unwrap();
         assert_eq!([&*machine.state(), &*restored.state()], [scheduler.state(); 2]);
+        restored.restore_in_place(&mut &snapshot[..]).unwrap();
+        assert_eq!(&*restored.state(), scheduler.state());
         assert!([entry, snapshot].iter().all(|it| it.windows(5).any(|it| it == b"\"a\"\0\n")));
+    }
+
+    #[test]
+    fn an_adoption_may_be_interrupted_after_any_entry() {
+        let text = "apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {name: a}\n\
+            spec: {http: {url: 'http://a/'}}\n";
+        let jobs = documents::load_text("a.yaml", text, 1).unwrap().jobs;
+        let now = Timestamp::UNIX_EPOCH;
+        let mut scheduler = crate::Scheduler::new(State::default(), jobs, 1, now);
+        for id in 0..9 {
+            let body = Some("x".repeat(60_000).into());
+            let task = crate::NewTask { id: Some(id.to_string()), body, ..Default::default() };
+            scheduler.enqueue_tasks("a", &[task], now).unwrap();
+        }
+        let mut state = scheduler.state().clone();
+        state.apply(Change::Task(TaskChange::Delete("a".into(), vec![RunId(2)], now)));
+
+        let adopt = |machine: &mut JobsMachine, entries: usize| {
+            machine.apply(&encode_adoption(&state, 1).unwrap());
+
+            let adopted = machine.lock_state().tasks().clone();
+            for rows in state.clone().into_tasks().into_rows_missing_in(adopted).take(entries) {
+                let changes = &[Change::Task(TaskChange::Add { rows })];
+                machine.apply(&encode(&CommandRef::Change { epoch: 0, changes }, changes).unwrap());
+            }
+        };
+
+        assert_eq!(state.tasks().snapshot().count(), 4);
+        for entries in 0..=4 {
+            let mut machine = JobsMachine::default();
+            adopt(&mut machine, entries);
+            adopt(&mut machine, usize::MAX);
+            assert!(*machine.state() == state, "after {entries} entries");
+        }
     }
 
     #[test]

@@ -41,16 +41,23 @@ impl StoredJobs {
     }
 
     /// Reads a node's copy of the cluster's jobs from the Raft log in `log`. `owner` is the ID of the
-    /// data directory, if it is known. The jobs are `None` if the cluster has never had a scheduler.
+    /// data directory `data`, if it is known. The jobs are `None` until the cluster has adopted them.
     ///
     /// # Errors
     /// On an I/O error, or if a newer release has written the log.
-    pub fn read_replicated(log: &Path, owner: Option<u64>) -> io::Result<(Option<Self>, Replayed)> {
+    pub fn read_replicated(
+        data: &Path,
+        log: &Path,
+        owner: Option<u64>,
+    ) -> io::Result<(Option<Self>, Replayed)> {
         let mut machine = JobsMachine::default();
         let replayed = replay(log, owner, &mut machine)?;
 
         let state = State::clone(&machine.state());
-        let is_used = machine.epoch() > 0 || state != State::default();
+        // The standalone log is emptied once the cluster has all of it.
+        let has_own_jobs = || LogFile::read(&data.join(DIR)).is_ok_and(|it| it != State::default());
+        let is_adopting = || !replayed.may_be_altered && has_own_jobs();
+        let is_used = machine.epoch() > 0 || state != State::default() && !is_adopting();
         Ok((is_used.then_some(Self { state }), replayed))
     }
 

@@ -138,13 +138,12 @@ impl LogFile {
         Ok(replay(&path, &file)?.state)
     }
 
-    /// Empties the log after its jobs have moved to a cluster. The ID stays.
+    /// Empties a closed log after its jobs have moved to a cluster. The ID stays.
     ///
     /// # Errors
     /// On an I/O error.
-    pub fn forget(mut self) -> io::Result<()> {
-        self.compaction = None;
-        Self::write(&self.directory, &self.identity, &State::default()).map(drop)
+    pub(crate) fn forget(directory: &Path, identity: &str) -> io::Result<()> {
+        Self::write(directory, identity, &State::default()).map(drop)
     }
 
     /// The unique ID of this log.

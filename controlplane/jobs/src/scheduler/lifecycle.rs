@@ -11,7 +11,6 @@ use super::model::Model;
 use super::open_failures::repeats_failure;
 use super::pipelines::{PIPELINE_CANCELLED, edit_pipeline};
 use super::queue::Turn;
-use super::retention::stored_result;
 use super::{Effect, EndedRun, Scheduler, absent, returning};
 use crate::queues::{MAX_RETRY_AFTER, Verdict};
 use crate::state::{Cause, Change, Ending, Part, Phase, Run, RunId};
@@ -292,7 +291,7 @@ impl Scheduler {
             self.mark_repetition(run);
         }
         let reported = self.take_result(run);
-        let result = stored_result(&self.model, run, &reported);
+        let result = self.stored_result(run, &reported);
         self.record(Change::End { run, ending, at, detail, result });
         if ending == Ending::Succeeded {
             self.close_failures_before(run);

@@ -443,6 +443,10 @@ impl Scheduler {
         &self.model.state
     }
 
+    pub(crate) fn into_state(self) -> State {
+        self.model.state
+    }
+
     /// The latest time that the caller has passed.
     pub(crate) fn clock(&self) -> Timestamp {
         self.clock

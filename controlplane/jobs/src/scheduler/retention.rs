@@ -79,22 +79,26 @@ pub(super) fn expiry(
     now.saturating_add(left).ok()
 }
 
-/// Returns the part of a run's result to store in the job state, if any. Output values are kept
-/// only while its dependency graph is unfinished. The log tail is left out on a standalone
-/// node, which has it in a local file.
-pub(super) fn stored_result(
-    model: &Model,
-    id: RunId,
-    result: &RunResult,
-) -> Option<Box<RunResult>> {
-    let run = model.state.run(id)?;
-    let mut stored = if run.worker().0 == 0 { RunResult::default() } else { result.clone() };
-    let has_graph = model.state.run(run.graph(id)).is_some_and(|first| first.open);
-    stored.values = if has_graph { result.values.clone() } else { Default::default() };
-    (stored != RunResult::default()).then(|| stored.into())
-}
-
 impl Scheduler {
+    /// Returns the part of a run's result to store in the job state, if any. Output values are kept
+    /// only while its dependency graph is unfinished. The worker has the log tail in a local file, so
+    /// it is left out on a standalone node, and while a member has no room for it.
+    pub(super) fn stored_result(
+        &mut self,
+        id: RunId,
+        result: &RunResult,
+    ) -> Option<Box<RunResult>> {
+        let state = &self.model.state;
+        let run = state.run(id)?;
+        let keeps_output = run.worker().0 != 0
+            && self.memory_limits.have_room(state.tasks().usage(), result.output.len());
+
+        let mut stored = if keeps_output { result.clone() } else { RunResult::default() };
+        let has_graph = state.run(run.graph(id)).is_some_and(|first| first.open);
+        stored.values = if has_graph { result.values.clone() } else { Default::default() };
+        (stored != RunResult::default()).then(|| stored.into())
+    }
+
     /// Takes the result that a worker has just reported for this run's latest attempt. Returns an
     /// empty result if there is none.
     pub(super) fn take_result(&mut self, id: RunId) -> RunResult {

@@ -183,6 +183,10 @@ impl State {
         &self.tasks
     }
 
+    pub(super) fn into_tasks(self) -> Tasks {
+        self.tasks
+    }
+
     /// The periods in which a scheduler has run, as they were last stored.
     pub(crate) fn uptime(&self) -> &Uptime {
         &self.uptime

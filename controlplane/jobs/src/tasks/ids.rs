@@ -5,6 +5,7 @@ use documents::shared_map::SharedMap;
 use jiff::SignedDuration;
 
 use super::outcomes::Outcomes;
+use super::rows::Row;
 use super::task::Millis;
 use crate::state::RunId;
 
@@ -80,6 +81,15 @@ impl TaskIds {
         first: (Millis, RunId),
     ) -> impl Iterator<Item = (IdKey, RunId, Millis)> {
         self.remembered.iter_from(&first).map(|((at, run), key)| (*key, *run, *at))
+    }
+
+    /// The rows of the remembered IDs, and those of the outcomes.
+    pub(super) fn into_rows(self) -> (impl Iterator<Item = Row>, impl Iterator<Item = Row>) {
+        let remembered = self.remembered.into_entries();
+        let ids = remembered.map(|((at, run), key)| Row::Remembered(key, run, at));
+        let outcomes = self.outcomes.into_entries().map(|(run, it)| Row::Outcome(run, it));
+
+        (ids, outcomes)
     }
 
     pub(super) fn oldest(&self) -> Option<Millis> {

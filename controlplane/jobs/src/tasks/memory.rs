@@ -150,6 +150,11 @@ impl MemberLimits {
         lacking.map_or(Ok(()), |node| Err(NoRoomToRestore::Member(node)))
     }
 
+    /// Whether this node and each member have room for `bytes` beside the tasks that take `used`.
+    pub(crate) fn have_room(&mut self, used: Usage, bytes: usize) -> bool {
+        self.admit_restore(used, bytes).is_ok()
+    }
+
     fn lacking_member(&mut self, needed: usize) -> Option<WorkerId> {
         self.0.retain(|_, (_, arrival)| arrival.elapsed() < LIMIT_LIFETIME);
 

@@ -52,6 +52,10 @@ impl Outcomes {
         self.by_run.iter()
     }
 
+    pub(super) fn into_entries(self) -> impl Iterator<Item = (RunId, Outcome)> {
+        self.by_run.into_entries()
+    }
+
     pub(super) fn insert(&mut self, run: RunId, outcome: Outcome) {
         if !outcome.has_id {
             self.without_id.insert((outcome.ended, run), ());

@@ -131,7 +131,11 @@ impl Rows {
         job: &str,
         mut rows: impl Iterator<Item = Row>,
     ) -> impl Iterator<Item = Self> {
-        std::iter::from_fn(move || Self::encode(job, &mut rows, CHUNK_BYTES))
+        std::iter::from_fn(move || Self::next_chunk(job, &mut rows))
+    }
+
+    pub(super) fn next_chunk(job: &str, rows: &mut impl Iterator<Item = Row>) -> Option<Self> {
+        Self::encode(job, rows, CHUNK_BYTES)
     }
 
     /// The job's name with which `stored` rows begin; `None` if that cannot be a name.

@@ -489,4 +489,19 @@ impl Tasks {
         let outcomes = self.ids.outcomes.iter().map(|(run, it)| Row::Outcome(*run, it.clone()));
         tasks.chain(Rows::chunks("", ids)).chain(Rows::chunks("", outcomes))
     }
+
+    /// Like [`Self::snapshot`], without the tasks that `copy` has. Frees each row that it has yielded.
+    pub(crate) fn into_rows_missing_in(self, copy: Self) -> impl Iterator<Item = Rows> {
+        let tasks = self.by_job.into_iter().flat_map(move |(job, tasks)| {
+            // A copy is filled in the order of the rows.
+            let copied = copy.of(&job).map_or(0, |tasks| tasks.all.len());
+            let missing = tasks.all.into_entries().skip(copied);
+
+            let mut rows = missing.map(|(run, task)| Row::Task(run, task));
+            std::iter::from_fn(move || Rows::next_chunk(&job, &mut rows))
+        });
+
+        let (ids, outcomes) = self.ids.into_rows();
+        tasks.chain(Rows::chunks("", ids)).chain(Rows::chunks("", outcomes))
+    }
 }

@@ -1,18 +1,22 @@
 //! The client side of connections between nodes.
 
+use std::fs::File;
+use std::io::Seek;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use rustls::{AlertDescription, CertificateError, ClientConfig};
+use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
+use super::body::send_file;
 use super::certificate::expected_name;
 use super::tls::{Endpoint, Fingerprint, pinned};
 use super::token::TokenError;
-use super::{MAX_RESPONSE_BYTES, receive, send};
+use super::{MAX_RESPONSE_BYTES, put_length, receive, send};
 use crate::NodeId;
 
 /// An RPC client for another node, which connects on first use.
@@ -93,6 +97,35 @@ impl Peer {
         let (connection, response) = tokio::time::timeout(limit, exchange).await??;
         self.connection = Some(connection);
         response
+    }
+
+    /// Like [`Self::call`], on a new connection. The body is `prefix` and the rest of `file`.
+    pub(crate) async fn call_with_file(
+        &self,
+        service: u8,
+        call: u8,
+        prefix: &[u8],
+        mut file: File,
+        limit: Duration,
+    ) -> io::Result<Vec<u8>> {
+        if self.endpoint.is_closed() {
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
+
+        let file_bytes = file.metadata()?.len().saturating_sub(file.stream_position()?);
+        let length = prefix.len() + file_bytes as usize;
+        let mut head = Vec::new();
+        put_length(length, &mut head);
+        head.extend([service, call]);
+        head.extend_from_slice(prefix);
+
+        let exchange = async {
+            let mut connection = self.connect().await?;
+            connection.write_all(&head).await?;
+            send_file(&mut connection, file, file_bytes).await?;
+            read_response(&mut connection).await?
+        };
+        tokio::time::timeout(limit + time_for(length), exchange).await?
     }
 }
 
@@ -176,6 +209,10 @@ async fn exchange(
     body: &[u8],
 ) -> io::Result<io::Result<Vec<u8>>> {
     send(connection, [service, call], body).await?;
+    read_response(connection).await
+}
+
+async fn read_response(connection: &mut TlsStream<TcpStream>) -> io::Result<io::Result<Vec<u8>>> {
     let response = receive::<1>(connection, MAX_RESPONSE_BYTES).await?;
     let words = || String::from_utf8_lossy(&response.body).into_owned();
     Ok(match response.head {

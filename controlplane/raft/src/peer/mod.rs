@@ -9,6 +9,7 @@
 //! its certificate.
 //! The services define the calls.
 
+mod body;
 mod certificate;
 mod connect;
 mod dial;
@@ -22,6 +23,7 @@ mod serve;
 mod tls;
 mod token;
 
+pub use body::Body;
 pub use certificate::{
     ANY_NODE, Authority, GenerateError, NodeKey, SKEW, SPIFFE, VALID, is_premature,
 };
@@ -41,11 +43,10 @@ pub use token::{JoinToken, TokenError};
 
 use std::io;
 
-use base::room::{self, Need};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// Maximum size of a response. A member's request may be longer if the receiver has the memory, so
-/// that every state that a Raft group has stored can be sent as a snapshot.
+/// Maximum size of a response. A member's request may be longer, so that every state that a Raft
+/// group has stored can be sent as a snapshot.
 const MAX_RESPONSE_BYTES: u64 = 512 << 20;
 /// The length that announces a u64 with the true length.
 const EXTENDED_LENGTH: u32 = u32::MAX;
@@ -77,9 +78,6 @@ async fn read_length(stream: &mut (impl AsyncRead + Unpin), max_bytes: u64) -> i
     if length > max_bytes {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "a message is too long"));
     }
-    if length > MAX_RESPONSE_BYTES && !room::has(Need::Work, length as usize) {
-        return Err(io::ErrorKind::OutOfMemory.into());
-    }
     Ok(length)
 }
 
@@ -99,21 +97,25 @@ async fn send<const HEAD: usize>(
     stream.flush().await
 }
 
-async fn receive<const HEAD: usize>(
-    stream: &mut (impl AsyncRead + Unpin),
+/// Reads a message up to its body.
+async fn receive_head<const HEAD: usize>(
+    stream: &mut (impl AsyncRead + Send + Unpin),
     max_bytes: u64,
-) -> io::Result<Message<HEAD>> {
+) -> io::Result<([u8; HEAD], Body<'_>)> {
     let length = read_length(stream, max_bytes).await?;
     let mut head = [0; HEAD];
     stream.read_exact(&mut head).await?;
 
-    // Grow with the input instead of reserving for an untrusted length.
-    let mut body = Vec::new();
-    stream.take(length).read_to_end(&mut body).await?;
-    if body.len() as u64 != length {
-        return Err(io::ErrorKind::UnexpectedEof.into());
-    }
-    Ok(Message { head, body })
+    Ok((head, Body::new(stream, length)))
+}
+
+async fn receive<const HEAD: usize>(
+    stream: &mut (impl AsyncRead + Send + Unpin),
+    max_bytes: u64,
+) -> io::Result<Message<HEAD>> {
+    let (head, body) = receive_head(stream, max_bytes).await?;
+
+    Ok(Message { head, body: body.read().await? })
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use tokio_rustls::TlsAcceptor;
 use super::certificate::node_of;
 use super::link::read_preface;
 use super::tls::Endpoint;
-use super::{light, receive, send};
+use super::{Body, light, receive, receive_head, send};
 use crate::NodeId;
 
 const LOG_TARGET: &str = "controlplane::peer::serve";
@@ -63,6 +63,17 @@ pub trait Service: Send + Sync + 'static {
         call: u8,
         body: Vec<u8>,
     ) -> BoxFuture<'_, Result<Vec<u8>, CallRejection>>;
+
+    /// Handles a member's call from the moment that its body begins, which need not fit into memory.
+    /// The outer error closes the connection.
+    fn receive<'a>(
+        &'a self,
+        caller: Caller,
+        call: u8,
+        body: Body<'a>,
+    ) -> BoxFuture<'a, io::Result<Result<Vec<u8>, CallRejection>>> {
+        Box::pin(async move { Ok(self.respond(caller, call, body.read().await?).await) })
+    }
 }
 
 /// The RPC services of a node, by service number.
@@ -121,18 +132,26 @@ async fn converse(
     let certificates = stream.get_ref().1.peer_certificates();
     let node = certificates.and_then(|all| all.first()).and_then(node_of);
     let caller = Caller { node, from, reached };
+    let find = |service: u8| {
+        let unknown = || format!("there is no service {service} in this version");
+        services.get(&service).ok_or_else(|| CallRejection::Other(unknown()))
+    };
     loop {
-        let request = match node {
-            Some(_) => receive::<2>(&mut stream, u64::MAX).await?,
-            None => {
-                let request = receive::<2>(&mut stream, MAX_UNAUTHENTICATED_BYTES);
-                tokio::time::timeout(UNAUTHENTICATED_TIMEOUT, request).await??
+        let response = if node.is_some() {
+            let ([service, call], body) = receive_head(&mut stream, u64::MAX).await?;
+            match find(service) {
+                Ok(service) => service.receive(caller, call, body).await?,
+                Err(unknown) => body.discard().await.map(|()| Err(unknown))?,
             }
-        };
-        let [service, call] = request.head;
-        let response = match services.get(&service) {
-            Some(service) => service.respond(caller, call, request.body).await,
-            None => Err(format!("there is no service {service} in this version").into()),
+        } else {
+            let request = receive::<2>(&mut stream, MAX_UNAUTHENTICATED_BYTES);
+            let request = tokio::time::timeout(UNAUTHENTICATED_TIMEOUT, request).await??;
+
+            let [service, call] = request.head;
+            match find(service) {
+                Ok(service) => service.respond(caller, call, request.body).await,
+                Err(unknown) => Err(unknown),
+            }
         };
         match response {
             Ok(body) => send(&mut stream, [0], &body).await?,

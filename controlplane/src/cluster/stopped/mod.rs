@@ -181,7 +181,8 @@ impl StoredState {
             member.voters = replayed.voters;
         }
 
-        let jobs = self.read_log(JOBS_DIR, |dir| StoredJobs::read_replicated(dir, owner));
+        let data = self.directory.clone();
+        let jobs = self.read_log(JOBS_DIR, |dir| StoredJobs::read_replicated(&data, dir, owner));
         if let Some((jobs, replayed)) = jobs {
             member.jobs = jobs;
             member.job_log = replayed.position;

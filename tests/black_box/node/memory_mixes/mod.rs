@@ -5,6 +5,7 @@
 //! 1.5 GiB. `MIX_DIR` is the place of the nodes' data.
 
 mod consumers;
+mod tasks;
 
 use std::net::SocketAddr;
 use std::panic::catch_unwind;
@@ -52,6 +53,8 @@ struct Mix {
     writes_during_resync: bool,
     /// Whether [`Consumer::Bookkeeping`] runs beside the others.
     has_bookkeeping: bool,
+    /// Whether tasks take a quarter of the memory before the load.
+    has_backlog: bool,
 }
 
 impl Mix {
@@ -67,6 +70,7 @@ impl Mix {
             is_replicated: rng.chance(30),
             writes_during_resync: rng.chance(30),
             has_bookkeeping: rng.chance(30),
+            has_backlog: rng.chance(20),
         }
     }
 
@@ -110,6 +114,15 @@ impl Container {
         let options = group.confine(options);
 
         Self { node: Node::start_with(options.clone()), options, group, _data: data }
+    }
+
+    fn kill(&mut self) {
+        self.node.signal(Signal::KILL);
+        self.node.wait(SOON);
+    }
+
+    fn start_again(&mut self) {
+        self.node = Node::start_with(self.options.clone());
     }
 
     /// Waits for a state, and fails at once if the node has been killed.
@@ -224,6 +237,7 @@ fn documents(backend: SocketAddr) -> String {
         route("pages", "{type: Cache}"),
         route("downloads", ""),
         document("corelane.dev/v1", "ScheduledJob", "mail", &job),
+        tasks::documents(backend),
     ]
     .concat()
 }
@@ -318,9 +332,8 @@ fn fill_and_restart(mix: &Mix, first: &mut Container) -> u64 {
     assert_eq!(first.group.kills(), 0, "killed under load");
     let keys = first.call("DBSIZE").int();
 
-    first.node.signal(Signal::KILL);
-    first.node.wait(SOON);
-    first.node = Node::start_with(first.options.clone());
+    first.kill();
+    first.start_again();
     assert!(first.call("DBSIZE").int() > 0, "the keys are back");
     println!("{keys} keys, at least {} KiB free", least_free >> 10);
 
@@ -347,6 +360,10 @@ fn run(mix: &Mix) {
         expect_in_sync(mix, &first, replicas);
     }
 
+    if mix.has_backlog {
+        tasks::enqueue(&first, tasks::BACKLOG, mix.mebibytes / 4);
+    }
+
     let least_free = fill_and_restart(mix, &mut first);
     assert!(least_free >= Room::unit_of(mix.mebibytes << 20), "only {least_free} bytes were free");
 
@@ -362,6 +379,7 @@ fn run(mix: &Mix) {
         replicas
     });
     expect_equal_copies(mix, &first, &replicas);
+    tasks::expect_equal(&first, &replicas);
 
     first.call("FLUSHALL");
     first.call("SET after 1");
