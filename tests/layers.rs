@@ -9,7 +9,7 @@ use std::process::Command;
 use serde_json::Value;
 
 /// Each workspace crate, with the workspace crates that it may import.
-const ALLOWED: [(&str, &[&str]); 33] = [
+const ALLOWED: [(&str, &[&str]); 32] = [
     ("base", &[]),
     ("routing", &["base"]),
     ("store", &["base"]),
@@ -20,7 +20,6 @@ const ALLOWED: [(&str, &[&str]); 33] = [
     ("atomic-file", &[]),
     ("fatal", &[]),
     ("host-info", &[]),
-    ("base2histogram", &[]),
     ("http-codec", &["base", "routing"]),
     ("credentials", &["routing"]),
     ("driver", &["base", "routing", "store", "lock-free", "http-codec", "fatal", "host-info"]),

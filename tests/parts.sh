@@ -115,10 +115,10 @@ run_scripts() {
     # The script is checked beside the packages that it imports.
     cp bench-harness/src/scaling/bullmq.cjs "$CACHE/clients/"
     step "types of scripts" controlplane/console/node_modules/.bin/tsc --noEmit --strict --allowJs --checkJs \
-        --skipLibCheck --target es2022 --module node16 --typeRoots "$CACHE/clients/node_modules/@types" \
+        --skipLibCheck --target esnext --module nodenext --typeRoots "$CACHE/clients/node_modules/@types" \
         --types node "$CACHE/clients/bullmq.cjs"
     step "types of the shop" controlplane/console/node_modules/.bin/tsc --noEmit --strict --allowJs --checkJs \
-        --skipLibCheck --target es2022 --module node16 --typeRoots "$CACHE/clients/node_modules/@types" \
+        --skipLibCheck --target esnext --module nodenext --typeRoots "$CACHE/clients/node_modules/@types" \
         --types node examples/shop/public/static/shop.js tests/applications/browser.mjs
     step console npm --prefix controlplane/console run --silent check
 }

@@ -8,10 +8,18 @@ use std::path::{Path, PathBuf};
 use clap::builder::UnknownArgumentValueParser;
 use clap::{Arg, ArgAction, Args, ValueEnum};
 use serde::{Deserialize, Deserializer, Serialize};
+use serde_saphyr::granit_parser::Parser;
 
 use crate::arrivals::{SequenceShare, Spread};
 use crate::files::Files;
 use crate::statuses::Statuses;
+
+/// Maximum number of maps, lists and scalars in a scenario.
+const MAX_YAML_NODES: usize = 250_000;
+
+/// Names of the standard YAML tags, such as `!!str`.
+const STANDARD_TYPES: [&str; 9] =
+    ["str", "int", "float", "bool", "null", "seq", "map", "binary", "timestamp"];
 
 /// The load. A scenario file uses the same names: `rate: 20k`.
 #[derive(Clone, Debug, Default, Args, Serialize, Deserialize)]
@@ -419,8 +427,7 @@ fn read(path: &Path) -> Result<LoadOptions, String> {
             path.display()
         ));
     }
-    let mut options: LoadOptions =
-        serde_saphyr::from_str(&text).map_err(|error| format!("{}: {error}", path.display()))?;
+    let mut options = from_yaml(&text).map_err(|error| format!("{}: {error}", path.display()))?;
     if let Some(data) = &mut options.data
         && let Some(beside) = path.parent().map(|dir| dir.join(&*data))
         && !data.exists()
@@ -431,15 +438,47 @@ fn read(path: &Path) -> Result<LoadOptions, String> {
     Ok(options)
 }
 
+/// Parses the YAML of a scenario.
+///
+/// The defaults of serde-saphyr 3 differ from those of version 2, with which Corelane 0.5.0 read
+/// scenarios. The options and [`rewrite_local_tags`] keep the values and size limit of such files.
+pub(crate) fn from_yaml(text: &str) -> Result<LoadOptions, serde_saphyr::Error> {
+    let options = serde_saphyr::options! {
+        coerce_quoted_scalars: true,
+        reject_tagged_field_names: false,
+        budget: serde_saphyr::budget! { max_nodes: MAX_YAML_NODES },
+    };
+    serde_saphyr::from_str_with_options(&rewrite_local_tags(text), options)
+}
+
+/// Turns local tags that name a standard type, such as `!binary`, into standard tags (`!!binary`),
+/// and removes other local tags from scalars. Leaves syntax errors to the deserializer.
+fn rewrite_local_tags(text: &str) -> String {
+    let mut rewritten = String::new();
+    let mut copied = 0;
+
+    for (event, span) in Parser::new_from_str(text).map_while(Result::ok) {
+        let Some(tag) = event.tag().filter(|tag| tag.handle() == "!") else { continue };
+        let Some(range) = span.tag_span().and_then(|span| span.byte_range()) else { continue };
+
+        if STANDARD_TYPES.contains(&tag.suffix()) {
+            rewritten.extend([&text[copied..range.start], "!!", tag.suffix()]);
+            copied = range.end;
+        } else if event.scalar().is_some() {
+            rewritten.push_str(&text[copied..range.start]);
+            // The following spaces go too, so that a tagged key keeps its indentation.
+            copied = text.len() - text[range.end..].trim_start_matches([' ', '\t']).len();
+        }
+    }
+
+    rewritten + &text[copied..]
+}
+
 /// Decodes a text file: UTF-8 with or without a byte order mark, or UTF-16 with one.
 pub(crate) fn decode(bytes: &[u8]) -> Option<String> {
-    let wide = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes.chunks_exact(2).map(|two| unit([two[0], two[1]])).collect();
-        bytes.len().is_multiple_of(2).then(|| String::from_utf16(&units).ok()).flatten()
-    };
     match bytes {
-        [0xff, 0xfe, rest @ ..] => wide(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => wide(rest, u16::from_be_bytes),
+        [0xff, 0xfe, rest @ ..] => String::from_utf16le(rest).ok(),
+        [0xfe, 0xff, rest @ ..] => String::from_utf16be(rest).ok(),
         [0xef, 0xbb, 0xbf, rest @ ..] => String::from_utf8(rest.into()).ok(),
         _ => String::from_utf8(bytes.into()).ok(),
     }
@@ -464,14 +503,28 @@ mod tests {
 
     #[test]
     fn a_file_has_the_options_by_their_names() {
-        let options: LoadOptions = serde_saphyr::from_str(FILE).unwrap();
+        let options = from_yaml(FILE).unwrap();
         assert_eq!(
             (options.rate.as_deref(), options.duration.as_deref()),
             (Some("20k"), Some("30"))
         );
         assert_eq!((options.requests.len(), options.requests[0].weight), (2, Some(9)));
-        let error = serde_saphyr::from_str::<LoadOptions>("rat: 5").unwrap_err().to_string();
+        let error = from_yaml("rat: 5").unwrap_err().to_string();
         assert!(error.contains("rat"), "{error}");
+    }
+
+    #[test]
+    fn scenarios_of_release_0_5_keep_their_values() {
+        let values = |yaml: &str| format!("{:?}", from_yaml(yaml).unwrap());
+        for (old, plain) in [
+            ("{fill: 'true', requests: [{weight: '9'}]}", "{fill: true, requests: [{weight: 9}]}"),
+            ("!!x rate: 5", "rate: 5"),
+            ("path: [/ü]\nbody: !binary aGk=", "path: [/ü]\nbody: hi"),
+            ("body: !str null", "body: 'null'"),
+            ("!x rate: !override ~\nfill: !x 'true'", "fill: true"),
+        ] {
+            assert_eq!(values(old), values(plain), "{old}");
+        }
     }
 
     #[test]
@@ -483,7 +536,7 @@ mod tests {
 
     #[test]
     fn the_command_line_wins() {
-        let file: LoadOptions = serde_saphyr::from_str(FILE).unwrap();
+        let file = from_yaml(FILE).unwrap();
         let typed = LoadOptions {
             target: Some("127.0.0.1:1".into()),
             closed: true,

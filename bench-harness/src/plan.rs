@@ -335,7 +335,7 @@ mod tests {
     use super::*;
 
     fn options(yaml: &str) -> LoadOptions {
-        serde_saphyr::from_str(yaml).unwrap()
+        crate::options::from_yaml(yaml).unwrap()
     }
 
     #[test]

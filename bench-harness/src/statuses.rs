@@ -106,7 +106,7 @@ impl TryFrom<ScenarioValue> for Statuses {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::options::LoadOptions;
+    use crate::options::from_yaml;
 
     #[test]
     fn lists_have_statuses_and_classes() {
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn a_scenario_has_a_number_a_text_or_a_list() {
-        let read = |yaml: &str| serde_saphyr::from_str::<LoadOptions>(yaml).map(|it| it.status);
+        let read = |yaml: &str| from_yaml(yaml).map(|it| it.status);
         let both: Statuses = "200,429".parse().unwrap();
 
         assert_eq!(read("status: 404").unwrap(), Some(Statuses::only(404)));

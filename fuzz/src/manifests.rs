@@ -16,7 +16,9 @@ pub fn manifests(data: &[u8]) {
             assert!(loaded.config.as_bytes() == again.config.as_bytes(), "the same bytes");
             let ports: Vec<_> = loaded.config.ports().map(|(_, number)| number).collect();
             let served = EndpointRegistry::new(1).activate(loaded.config, &ports);
-            assert!(served.is_ok(), "what is valid is served: {}", served.unwrap_err());
+            if let Err(error) = &served {
+                panic!("what is valid is served: {error}");
+            }
             let maxmemory = loaded.keyspace.maxmemory.map(|bytes| bytes.to_string());
             for (name, value) in
                 [("maxmemory", maxmemory), ("maxmemory-policy", loaded.keyspace.eviction)]

@@ -7,7 +7,7 @@ const LIMITS: ParserLimits =
     ParserLimits { args: 1 << 20, bulk: 512 << 20, large: u32::MAX, unauthenticated: false };
 
 /// Arguments of one request.
-pub type Request = Vec<Vec<u8>>;
+pub(crate) type Request = Vec<Vec<u8>>;
 
 /// Parses `input` as it arrives up to each offset in `ends`. Returns the complete requests and the
 /// error that stopped the parser, if any.

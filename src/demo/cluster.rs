@@ -157,8 +157,8 @@ impl Cluster {
 /// that the token works in all web consoles.
 fn share_token(directory: &Path) -> io::Result<()> {
     let token = fs::read_to_string(directory.join("node-1").join(TOKEN_FILE))?;
-    let hash = Sha256::digest(token.trim());
-    fs::write(directory.join(ACCESS_FILE), format!("demo admin sha256:{hash:x}\n"))
+    let hash = hex::encode(Sha256::digest(token.trim()));
+    fs::write(directory.join(ACCESS_FILE), format!("demo admin sha256:{hash}\n"))
 }
 
 /// A client for the admin API of the first demo node.

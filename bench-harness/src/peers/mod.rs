@@ -17,7 +17,7 @@ mod workloads;
 use std::path::Path;
 
 use crate::compare::{CPU, Metric, P50, P99, Program};
-use crate::options::LoadOptions;
+use crate::options::{LoadOptions, from_yaml};
 
 pub(crate) use attempts::{Attempt, MAX_ATTEMPTS, until_valid};
 pub(crate) use caption::{backend_caption, build_caption, caveats};
@@ -249,8 +249,7 @@ impl Benchmark {
     /// Fails if the built-in load does not parse, which a test rules out.
     pub(crate) fn load(&self) -> Result<LoadOptions, String> {
         let text = self.load.replace("{cookie}", &format!("s={}", "x".repeat(COOKIE_BYTES - 2)));
-        let mut load: LoadOptions =
-            serde_saphyr::from_str(&text).map_err(|error| format!("{}: {error}", self.name))?;
+        let mut load = from_yaml(&text).map_err(|error| format!("{}: {error}", self.name))?;
         load.fill = self.role == Role::Cache;
         load.url = Some(match self.role {
             Role::Cache => "redis://127.0.0.1:{port}".into(),

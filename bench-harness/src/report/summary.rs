@@ -195,7 +195,7 @@ mod tests {
             ("{steps: '100:1s,500:1s', warmup: 1s}", Some(300.0)),
             ("{closed: true}", None),
         ] {
-            let plan = Plan::new(&serde_saphyr::from_str(options).unwrap()).unwrap();
+            let plan = Plan::new(&crate::options::from_yaml(options).unwrap()).unwrap();
             assert_eq!(rate(&plan), expected, "{options}");
         }
     }

@@ -170,14 +170,8 @@ fn mix(number: u64) -> u64 {
     number ^ (number >> 31)
 }
 
-fn write_decimal(mut number: u64, out: &mut Vec<u8>) {
-    let mut digits = [0; 20];
-    let length = number.max(1).ilog10() as usize + 1;
-    for digit in digits[..length].iter_mut().rev() {
-        *digit = b'0' + (number % 10) as u8;
-        number /= 10;
-    }
-    out.extend_from_slice(&digits[..length]);
+fn write_decimal(number: u64, out: &mut Vec<u8>) {
+    out.extend_from_slice(number.format_into(&mut core::fmt::NumBuffer::new()).as_bytes());
 }
 
 /// Writes random bits as a UUID of version 4 (RFC 9562 section 5.4).

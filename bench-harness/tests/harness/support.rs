@@ -49,7 +49,7 @@ pub(crate) fn pong(reply: &'static [u8], delay: Duration, gate: Arc<RwLock<()>>)
 pub(crate) fn stall(gate: Arc<RwLock<()>>, period: Duration, pause: Duration) {
     std::thread::spawn(move || {
         let start = Instant::now();
-        for n in 1.. {
+        for n in 1..=u32::MAX {
             std::thread::sleep((start + period * n).saturating_duration_since(Instant::now()));
             let _held = gate.write().unwrap();
             std::thread::sleep(pause);

@@ -90,7 +90,7 @@ pub(super) fn alternatives(regex: &str) -> Vec<String> {
     let wrapped = ["(?:", "(?i:"]
         .into_iter()
         .filter(|_| outermost == 2)
-        .find_map(|open| Some((open, regex.strip_prefix(open)?.strip_suffix(')')?)));
+        .find_map(|open| Some((open, regex.strip_circumfix(open, ')')?)));
     let (open, inner) = wrapped.unwrap_or(("", regex));
     let bars = structure(inner).into_iter().filter(|(_, c, depth)| (*c, *depth) == ('|', 0));
     let (mut parts, mut start) = (Vec::new(), 0);

@@ -98,7 +98,7 @@ fn word_len(text: &str) -> usize {
 
 /// A word without its enclosing quotes.
 fn unquoted(word: &str) -> &str {
-    let inner = |quote| word.strip_prefix(quote)?.strip_suffix(quote);
+    let inner = |quote| word.strip_circumfix(quote, quote);
     inner('"').or_else(|| inner('\'')).unwrap_or(word)
 }
 

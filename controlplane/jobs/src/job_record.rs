@@ -299,7 +299,7 @@ mod tests {
         for (n, decided) in instants.into_iter().enumerate() {
             let reason = REASONS[n % 3];
             let starved = (n > 0).then_some(since);
-            let dropped = Some(DroppedRun { at: decided, reason, starved }).filter(|_| n != 1);
+            let dropped = (n != 1).then_some(DroppedRun { at: decided, reason, starved });
             let (expression, paused) = (u32::MAX - n as u32, n % 2 == 0);
             let span = Span { after: since, until: decided };
             let done = FinishedSpans(vec![span; n]);

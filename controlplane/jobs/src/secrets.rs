@@ -111,7 +111,7 @@ pub(super) fn resolve_header(
 ) -> Result<(String, String), ResolveError> {
     // A value from a file usually ends with a line break.
     let text = std::str::from_utf8(context.secret_value(job, source)?);
-    let text = text.ok().map(str::trim).filter(|it| HeaderValue::try_from(*it).is_ok());
+    let text = text.ok().map(str::trim).filter(|it| HeaderValue::from_bytes(it.as_bytes()).is_ok());
     let text = text.ok_or_else(|| ResolveError::NotHeader(source.clone()))?;
     Ok((name.clone(), text.into()))
 }

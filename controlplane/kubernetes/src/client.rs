@@ -19,8 +19,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Seconds after which the API server ends a watch, which is then reopened.
 pub(super) const WATCH_SECONDS: u32 = 30;
 /// Time after which a silent connection is closed. It bounds lists and the start of watches, and
-/// evicts dead connections from the pool. An idle watch is silent for [`WATCH_SECONDS`].
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(WATCH_SECONDS as u64 + 10);
+/// evicts dead connections from the pool. An idle watch is silent for [`WATCH_SECONDS`]; five seconds
+/// later, kube would start it again without an error.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(WATCH_SECONDS as u64 + 4);
 /// Minimum interval between logged failures. An outage fails every watch each second.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 

@@ -39,7 +39,7 @@ enum FetchError {
     #[error("'{0}' is no valid URL")]
     Url(String),
     #[error("{0}: {1}")]
-    Http(Uri, SendError),
+    Http(Uri, Box<SendError>),
     #[error("{0} responded with {1}")]
     Status(Uri, StatusCode),
     #[error("{0}: the body is incomplete, or larger than {MAX_BODY_BYTES} bytes")]
@@ -175,7 +175,7 @@ async fn get(url: &str, client: &Client) -> Result<(Vec<u8>, Option<Duration>), 
         .body(Bytes::new())
         .map_err(|_| invalid())?;
     let response = client.send(&origin, request, Resend::Once).await;
-    let mut response = response.map_err(|error| FetchError::Http(uri.clone(), error))?;
+    let mut response = response.map_err(|error| FetchError::Http(uri.clone(), error.into()))?;
     if response.head.status != StatusCode::OK {
         return Err(FetchError::Status(uri.clone(), response.head.status));
     }

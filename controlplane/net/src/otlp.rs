@@ -225,7 +225,8 @@ fn headers(env: Environment<'_>) -> Result<HeaderMap, ExportError> {
     let mut headers = HeaderMap::new();
     for variable in ["OTEL_EXPORTER_OTLP_HEADERS", "OTEL_EXPORTER_OTLP_TRACES_HEADERS"] {
         for (name, value) in pairs(variable, env)? {
-            let header = HeaderName::try_from(name).ok().zip(HeaderValue::try_from(value).ok());
+            let header =
+                HeaderName::try_from(name).ok().zip(HeaderValue::from_bytes(value.as_bytes()).ok());
             let (name, value) = header.ok_or(ExportError::Variable(variable))?;
             headers.insert(name, value);
         }

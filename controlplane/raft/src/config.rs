@@ -16,9 +16,9 @@
 
 use openraft::{Config, SnapshotPolicy};
 
-/// How long openraft waits for the response to a heartbeat, in milliseconds. It must be above the
+/// How long a leader waits for the response to a heartbeat, in milliseconds. It must be above the
 /// round trip between voters, and below the election timeout.
-const HEARTBEAT_MS: u64 = 290;
+pub(crate) const HEARTBEAT_MS: u64 = 290;
 /// The range of the randomized election timeout.
 pub(crate) const ELECTION_MS: (u64, u64) = (300, 600);
 /// Timeout of a snapshot transfer, which may be hundreds of megabytes.
@@ -33,7 +33,6 @@ const KEPT_ENTRIES: u64 = 500;
 pub(crate) fn config() -> Config {
     let default = Config::default();
 
-    #[expect(deprecated, reason = "`send_snapshot_timeout` is a field like the others")]
     Config {
         // Unused: certificates tell clusters apart, and service numbers tell groups apart.
         cluster_name: default.cluster_name,
@@ -43,14 +42,14 @@ pub(crate) fn config() -> Config {
         heartbeat_interval: HEARTBEAT_MS,
         // Skipping heartbeats under load would leave no margin below the election timeout.
         heartbeat_min_interval: default.heartbeat_min_interval,
-        // On at the start, for the first election. `heartbeat` then turns the tick on and off.
-        enable_tick: true,
+        // The tick would send heartbeats during the pauses of `heartbeat`, which triggers them instead.
+        // That also turns elections off while a leader is heard.
+        enable_tick: false,
         enable_heartbeat: true,
         enable_elect: true,
         // A node that returns from a partition must not depose a working leader.
         enable_pre_vote: Some(true),
-        // A leader sends entries before they are on its own disk. If it resumed its term after a
-        // crash, it could give the ID of such an entry to another one, and the members would diverge.
+        // A former leader that campaigned at its start would depose its successor.
         enable_leader_restore: Some(false),
         // openraft would fall silent after 600 ms without a quorum, which turns a short stall of the
         // leader into an election. `heartbeat` pauses in the same way, but later.
@@ -77,18 +76,21 @@ pub(crate) fn config() -> Config {
         purge_batch_size: default.purge_batch_size,
         install_snapshot_timeout: SNAPSHOT_MS,
         // Unused: a snapshot travels in one message.
-        send_snapshot_timeout: default.send_snapshot_timeout,
         snapshot_max_chunk_size: default.snapshot_max_chunk_size,
 
         // The log's thread joins all waiting records into one sync, so openraft need not wait for more.
         max_append_entries: default.max_append_entries,
         api_batch_capacity: default.api_batch_capacity,
-        api_batch_linger_ms: 0,
+        api_batch_linger_ms: Some(0),
         broadcast_submitted_on_append: None,
         // Callers wait for their proposals, so these queues stay far below their bounds.
         api_channel_size: default.api_channel_size,
         notification_channel_size: default.notification_channel_size,
         state_machine_channel_size: default.state_machine_channel_size,
+        enable_unbounded_state_machine_buffer: None,
+        // Reads that must be current ask a majority, and need no clock.
+        enable_local_lease_read: None,
+        enable_relaxed_read: None,
         // Only for the feature `runtime-stats`, which is off.
         log_stage_capacity: None,
     }

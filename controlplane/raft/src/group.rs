@@ -14,7 +14,9 @@ use std::time::Duration;
 use base::room::{self, Need};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use openraft::errors::{ClientWriteError, ForwardToLeader, LinearizableReadError, RaftError};
+use openraft::errors::{
+    ClientWriteError, ForwardReason, ForwardToLeader, LinearizableReadError, RaftError,
+};
 use openraft::{BasicNode, ChangeMembers, Instant, ReadPolicy};
 
 use super::compaction::compact_log;
@@ -426,13 +428,12 @@ impl Group {
         change: ChangeMembers<NodeId, BasicNode>,
         retain: bool,
     ) -> Result<(), ProposeError> {
-        use openraft::errors::ChangeMembershipError::InProgress;
         let end = std::time::Instant::now() + MEMBERSHIP_TIMEOUT;
         loop {
             match self.raft.change_membership(change.clone(), retain).await {
-                Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(InProgress(
-                    _,
-                )))) if std::time::Instant::now() < end => {
+                Err(RaftError::APIError(error))
+                    if is_retryable(&error) && std::time::Instant::now() < end =>
+                {
                     tokio::time::sleep(MEMBERSHIP_RETRY_DELAY).await;
                 }
                 done => return done.map(drop).map_err(refused),
@@ -532,7 +533,8 @@ impl Service for Group {
             self.check_caller(caller)?;
             self.check_disk(call, bytes)?;
 
-            let response = respond(&self.raft, &self.last_contact, &self.floor, call, body);
+            let Self { raft, last_contact, floor, log_health, .. } = self;
+            let response = respond(raft, last_contact, floor, log_health, call, body);
             with_timeout(call, bytes, response).await
         }
         .boxed()
@@ -595,6 +597,18 @@ async fn with_timeout(
     let response = tokio::time::timeout(timeout + crate::peer::time_for(bytes), response);
 
     Ok(response.await.map_err(|_| "the Raft group does not respond")??)
+}
+
+/// Whether a change of the membership must wait for an earlier one, or for a majority to confirm the
+/// leader.
+fn is_retryable(error: &ClientWriteError<TypeConfig>) -> bool {
+    use openraft::errors::ChangeMembershipError::{InProgress, UncommittedLeaderLog};
+
+    match error {
+        ClientWriteError::ChangeMembershipError(InProgress(_) | UncommittedLeaderLog(_)) => true,
+        ClientWriteError::ForwardToLeader(forward) => forward.reason == ForwardReason::LeaseExpired,
+        _ => false,
+    }
 }
 
 fn refused(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> ProposeError {

@@ -1,11 +1,10 @@
-//! Sends the leader's heartbeats and watches for them, so that openraft's tick can stay off.
+//! Sends the leader's heartbeats, and allows elections only while the leader is silent.
 //!
-//! openraft's own clock ticks 25 times a second in each group, which is most of what an idle node
-//! would cost. It runs only while nobody leads or the leader is silent: elections are left to
-//! openraft.
+//! A member that rejects the leader's messages, as on a full disk, passes none of them to openraft,
+//! and must still not campaign.
 //!
 //! ```text
-//! follower  heard of the leader <--silent for as long as an election waits at least--> openraft's clock runs
+//! follower  heard of the leader <--silent for as long as an election waits at least--> may campaign
 //! leader    heartbeat, rest, heartbeat, ...
 //! ```
 //! A leader that has lost its quorum pauses its heartbeats from time to time. The followers that it
@@ -111,12 +110,13 @@ pub(super) async fn keep(raft: Raft, last_contact: Arc<LastContact>) {
             }
             () = last_contact.message.notified() => {
                 if !leads {
-                    raft.runtime_config().tick(false);
+                    allow_elections(&raft, false);
                     until = Instant::now() + SILENCE;
                 }
             }
             () = sleep_until(until) => {
-                raft.runtime_config().tick(!leads);
+                // A leader campaigns only after a transfer that has failed.
+                allow_elections(&raft, true);
                 until = Instant::now() + if leads { BEAT } else { LONG };
                 let is_due = leads && !is_paused(&raft, &last_contact);
                 if is_due && raft.trigger().heartbeat().await.is_err() {
@@ -124,6 +124,14 @@ pub(super) async fn keep(raft: Raft, last_contact: Arc<LastContact>) {
                 }
             }
         }
+    }
+}
+
+fn allow_elections(raft: &Raft, is_allowed: bool) {
+    // Each call of the setter wakes openraft.
+    let config = raft.runtime_config();
+    if config.is_elect_enabled() != is_allowed {
+        config.elect(is_allowed);
     }
 }
 

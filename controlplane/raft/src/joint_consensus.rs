@@ -33,7 +33,7 @@ pub(super) async fn complete_changes(raft: Raft) {
         };
         tokio::time::sleep(GRACE).await;
         if joint() == Some(position) {
-            // Any change leaves the joint configuration, so this one adds nobody.
+            // A change of the voters leaves the joint configuration, so this one adds nobody.
             let change = ChangeMembers::AddVoterIds(Default::default());
             if raft.change_membership(change, true).await.is_err_and(|it| it.fatal().is_some()) {
                 return;

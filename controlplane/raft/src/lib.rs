@@ -20,6 +20,7 @@ mod log_file;
 mod log_store;
 mod machine;
 mod memory_check;
+mod messages;
 mod mutant;
 mod network;
 pub mod peer;

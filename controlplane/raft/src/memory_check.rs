@@ -68,7 +68,7 @@ impl Drop for GrowthLimit {
 fn take_growth(bytes: u64) -> bool {
     let take = |left: u64| if left == u64::MAX { Some(left) } else { left.checked_sub(bytes) };
 
-    GROWTH_LEFT.fetch_update(Relaxed, Relaxed, take).is_ok()
+    GROWTH_LEFT.try_update(Relaxed, Relaxed, take).is_ok()
 }
 
 /// Whether `bytes` fit, if need be once the heap has returned its free memory.

@@ -4,18 +4,22 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
+use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::TypeConfigExt;
 use openraft::{BasicNode, OptionalSend, RaftNetworkV2, StorageError};
 
+use super::config::HEARTBEAT_MS;
 use super::heartbeat::LastContact;
 use super::machine::Machine;
+use super::messages::{AppendResponse, Candidacy};
 use super::snapshot::{self, Content, SnapshotData, SnapshotHandle, invalid};
 use super::types::{LogId, NodeId, TypeConfig, Vote};
 use super::wire::Wire;
@@ -24,6 +28,7 @@ use crate::memory_check::EarlyCompaction;
 use crate::peer::{Endpoint, rejection_message, time_for};
 use crate::pool::Pool;
 use crate::reversion::Floor;
+use crate::storage_health::StorageHealth;
 
 pub(super) type Raft = openraft::Raft<TypeConfig, Machine>;
 
@@ -55,7 +60,16 @@ impl RaftNetworkFactory<TypeConfig> for Dialer {
             Arc::new(Pool::new(self.endpoint.clone(), id, &node.addr, self.service))
         });
         self.pools.insert(id, pool.clone());
-        Member { pool, floor: self.floor.clone(), early_compaction: self.early_compaction.clone() }
+        Member {
+            pool,
+            floor: self.floor.clone(),
+            early_compaction: self.early_compaction.clone(),
+            is_for_heartbeats: false,
+        }
+    }
+
+    async fn new_heartbeat_client(&mut self, id: NodeId, node: &BasicNode) -> Member {
+        Member { is_for_heartbeats: true, ..self.new_client(id, node).await }
     }
 }
 
@@ -65,6 +79,17 @@ pub(super) struct Member {
     /// The floor of this node, not of the other member.
     floor: Arc<Floor>,
     early_compaction: Arc<EarlyCompaction>,
+    is_for_heartbeats: bool,
+}
+
+/// Abandons a call after `limit`. openraft would wait for it, and send no further heartbeat meanwhile.
+async fn within<T>(
+    limit: Duration,
+    call: impl Future<Output = Result<T, RPCError<TypeConfig>>>,
+) -> Result<T, RPCError<TypeConfig>> {
+    let response = tokio::time::timeout(limit, call).await;
+
+    response.unwrap_or_else(|elapsed| Err(RPCError::Network(NetworkError::new(&elapsed))))
 }
 
 fn decode_response<A: Wire>(response: io::Result<Vec<u8>>) -> io::Result<A> {
@@ -96,7 +121,31 @@ impl Member {
         if !self.floor.admits(request.last_log_id) {
             return Err(Unreachable::new(&io::Error::other(BELOW_FLOOR)).into());
         }
-        self.ask(call, &request).await
+        self.ask(call, &Candidacy::from(request)).await
+    }
+
+    async fn append(
+        &mut self,
+        request: AppendEntriesRequest<TypeConfig>,
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
+        // Read before the call, since only an earlier acknowledgement contradicts a conflict.
+        let acknowledged = self.pool.acknowledged.last(request.vote);
+        let response = self.ask(APPEND, &request).await?;
+
+        match (&response, acknowledged) {
+            (AppendResponse::Success, _) => {
+                if let Some(last) = request.last_log_id() {
+                    self.pool.acknowledged.record(request.vote, last);
+                }
+            }
+            (AppendResponse::Conflict, Some(lost)) if request.prev_log_id <= Some(lost) => {
+                self.report_reversion(lost).await?;
+            }
+            _ => {}
+        }
+
+        let impossible = || Unreachable::new(&invalid("a conflict before the first entry".into()));
+        Ok(response.into_result(&request).ok_or_else(impossible)?)
     }
 
     /// Tells the member that it has lost the entries up to `lost`.
@@ -105,7 +154,7 @@ impl Member {
             rejection_message(error).is_some_and(|message| message == unknown_call(REVERTED))
         };
 
-        // openraft drops a heartbeat that takes too long. The report must outlive it, since a distant
+        // A heartbeat that takes too long is dropped. The report must outlive it, since a distant
         // member or a slow disk would make every heartbeat fail in the same way.
         let pool = self.pool.clone();
         let report = tokio::spawn(async move {
@@ -130,33 +179,20 @@ impl RaftNetworkV2<TypeConfig> for Member {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
-        _: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        // Read before the call, since only an earlier acknowledgement contradicts a conflict.
-        let acknowledged = self.pool.acknowledged.last(request.vote);
-        let response = self.ask(APPEND, &request).await?;
-
-        match (&response, acknowledged) {
-            (AppendEntriesResponse::Success, _) => {
-                let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
-                if let Some(last) = last {
-                    self.pool.acknowledged.record(request.vote, last);
-                }
-            }
-            (AppendEntriesResponse::Conflict, Some(lost)) if request.prev_log_id <= Some(lost) => {
-                self.report_reversion(lost).await?;
-            }
-            _ => {}
+        option: RPCOption,
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
+        if self.is_for_heartbeats {
+            return within(option.hard_ttl(), self.append(request)).await;
         }
-        Ok(response)
+        self.append(request).await
     }
 
     async fn vote(
         &mut self,
         request: VoteRequest<TypeConfig>,
-        _: RPCOption,
+        option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.campaign(VOTE, request).await
+        within(option.hard_ttl(), self.campaign(VOTE, request)).await
     }
 
     /// Sends a pre-vote request. Pre-vote keeps a node that was partitioned from deposing a healthy
@@ -164,9 +200,9 @@ impl RaftNetworkV2<TypeConfig> for Member {
     async fn pre_vote(
         &mut self,
         request: VoteRequest<TypeConfig>,
-        _: RPCOption,
+        option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.campaign(PRE_VOTE, request).await
+        within(option.hard_ttl(), self.campaign(PRE_VOTE, request)).await
     }
 
     async fn full_snapshot(
@@ -248,14 +284,15 @@ pub(super) async fn respond(
     raft: &Raft,
     last_contact: &LastContact,
     floor: &Arc<Floor>,
+    log_health: &StorageHealth,
     call: u8,
     body: Vec<u8>,
 ) -> Result<Vec<u8>, String> {
     fn decoded<A: Wire>(body: &[u8]) -> Result<A, String> {
         A::from_bytes(body).ok_or_else(|| "the request does not decode".into())
     }
-    let admitted = |request: VoteRequest<TypeConfig>| match floor.admits(request.last_log_id) {
-        true => Ok(request),
+    let admitted = |candidacy: Candidacy| match floor.admits(candidacy.last_log_id) {
+        true => Ok(candidacy.into_request(raft.metrics().borrow_watched().vote)),
         false => Err(BELOW_FLOOR),
     };
 
@@ -264,9 +301,14 @@ pub(super) async fn respond(
             let request = decoded(&body)?;
             drop(body);
 
-            let appended = raft.append_entries(request).await.map_err(text)?;
-            if !matches!(appended, AppendEntriesResponse::HigherVote(_)) {
+            let appended = AppendResponse::from(raft.append_entries(request).await.map_err(text)?);
+            if !matches!(appended, AppendResponse::HigherVote(_)) {
                 last_contact.receive();
+            }
+
+            // openraft answers heartbeats during a write, so the leader would count on a stalled disk.
+            if matches!(appended, AppendResponse::Success) {
+                log_health.wait_while_stalled(Duration::from_millis(HEARTBEAT_MS)).await;
             }
             appended.to_bytes()
         }

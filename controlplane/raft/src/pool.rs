@@ -1,8 +1,8 @@
 //! The connection pool of one Raft group to another node.
 //!
-//! openraft abandons an RPC after about 300 ms, and creates a new client for each election.
-//! Connecting takes three round trips, so connections are pooled, and an abandoned RPC runs to
-//! completion to keep its connection reusable.
+//! Heartbeats and votes are abandoned after about 300 ms, and openraft creates a new client for each
+//! election. Connecting takes three round trips, so connections are pooled, and an abandoned RPC runs
+//! to completion to keep its connection reusable.
 
 use std::fs::File;
 use std::io;

@@ -127,7 +127,7 @@ pub(crate) async fn lift_floors(raft: Raft, floor: Arc<Floor>) {
 
     loop {
         if entry.borrow_and_update().is_none() {
-            // The server's metrics change rarely, and end with the group.
+            // The server's metrics end with the group.
             tokio::select! {
                 _ = entry.changed() => continue,
                 changed = server.changed() => match changed {

@@ -9,6 +9,7 @@ const LOG_TARGET: &str = "controlplane::raft::log_file";
 
 const MIN_BACKOFF: Duration = Duration::from_millis(250);
 const MAX_BACKOFF: Duration = Duration::from_secs(4);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The current write error, if any, of the Raft log or of the snapshot file. Clones share it.
 #[derive(Clone, Debug, Default)]
@@ -30,6 +31,13 @@ impl StorageHealth {
     /// How long the current write has been running; zero without one.
     pub(crate) fn busy_for(&self) -> Duration {
         self.state().busy_since.map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
+    /// Waits while a write has been running for longer than `limit`.
+    pub(crate) async fn wait_while_stalled(&self, limit: Duration) {
+        while self.busy_for() > limit {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Calls `write` until it succeeds, blocking the thread. `file` names the file in messages.

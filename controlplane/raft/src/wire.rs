@@ -3,14 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
-    VoteRequest, VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, VoteResponse};
 use openraft::type_config::alias;
 use openraft::vote::leader_id_std::{CommittedLeaderId, LeaderId};
 use openraft::{BasicNode, Membership};
 
+use super::messages::{AppendResponse, Candidacy};
 use super::types::{
     Command, Entry, LogId, Response, SnapshotMeta, StoredMembership, TypeConfig, Vote,
 };
@@ -100,7 +98,7 @@ fields! {
     Entry { log_id, payload }
     SnapshotMeta { last_log_id, last_membership }
     AppendEntriesRequest<TypeConfig> { vote, prev_log_id, leader_commit, entries }
-    VoteRequest<TypeConfig> { vote, last_log_id, leadership_transfer }
+    Candidacy { vote, last_log_id, is_transfer }
     VoteResponse<TypeConfig> { vote, vote_granted, last_log_id }
     SnapshotResponse<TypeConfig> { vote }
 }
@@ -109,7 +107,7 @@ lists!(Vec<Entry>, Vec<BTreeSet<u64>>, BTreeSet<u64>);
 
 variants! {
     alias::EntryPayloadOf<TypeConfig> { 0 Blank, 1 Normal(command), 2 Membership(members) }
-    AppendEntriesResponse<TypeConfig> { 0 Success, 1 PartialSuccess(last), 2 Conflict, 3 HigherVote(vote) }
+    AppendResponse { 0 Success, 1 PartialSuccess(last), 2 Conflict, 3 HigherVote(vote) }
 }
 
 impl Wire for u64 {
@@ -195,7 +193,11 @@ impl Wire for Membership<u64, BasicNode> {
         let count = u64::take(bytes)?;
         let node = |_| Some((u64::take(bytes)?, BasicNode::new(String::take(bytes)?)));
         let nodes = (0..count).map(node).collect::<Option<BTreeMap<_, _>>>()?;
-        // `new` rejects a membership without voters, which a fresh node has.
+        if voters.iter().any(BTreeSet::is_empty) {
+            return None;
+        }
+
+        // A fresh node has no voters.
         if voters.is_empty() { Some(Self::default()) } else { Self::new(voters, nodes).ok() }
     }
 }
@@ -235,8 +237,8 @@ pub fn check_round_trips(bytes: &[u8]) -> usize {
     }
     let checks = [
         check::<AppendEntriesRequest<TypeConfig>>,
-        check::<AppendEntriesResponse<TypeConfig>>,
-        check::<VoteRequest<TypeConfig>>,
+        check::<AppendResponse>,
+        check::<Candidacy>,
         check::<VoteResponse<TypeConfig>>,
         check::<SnapshotResponse<TypeConfig>>,
         check::<TransferLeaderRequest<TypeConfig>>,

@@ -80,8 +80,8 @@ pub(super) async fn admit(
         log_rejected_token(remote.address.ip(), request.uri().path());
     }
 
-    let rejection = Some(&request)
-        .filter(|_| is_anonymous)
+    let rejection = is_anonymous
+        .then_some(&request)
         .and_then(|request| reject_anonymous(request, is_remote))
         .map(|(status, message)| (status, visitor.unauthenticated(message)))
         .or_else(|| visitor.enqueue_jobs.as_ref().and_then(|_| reject_beyond_enqueue(&request)))
@@ -90,7 +90,7 @@ pub(super) async fn admit(
     // The job handlers accept only the node's own token.
     if visitor.role >= Some(Role::Write)
         && let Some(own) = access.own()
-        && let Ok(value) = HeaderValue::from_str(&own.header())
+        && let Ok(value) = HeaderValue::from_bytes(own.header().as_bytes())
     {
         request.headers_mut().insert(header::AUTHORIZATION, value);
     }

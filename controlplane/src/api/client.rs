@@ -238,7 +238,7 @@ impl Client {
             .header("host", host)
             .header("content-type", "application/json");
         if let Some(token) = token {
-            request = request.header("authorization", format!("Bearer {token}"));
+            request = request.header("authorization", format!("Bearer {token}").into_bytes());
         }
         let user = std::env::var("USER").unwrap_or_default();
         if !user.is_empty() && user.bytes().all(|byte| byte.is_ascii_graphic()) {

@@ -20,7 +20,7 @@ impl ClientCounter {
     /// Counts a new client and assigns its ID, unless `max` clients are connected.
     pub fn admit(&self, max: u64) -> Option<ClientId> {
         let (all, one_more) = (Ordering::Relaxed, |open| (open < max).then_some(open + 1));
-        self.open.fetch_update(all, all, one_more).ok()?;
+        self.open.try_update(all, all, one_more).ok()?;
         Some(ClientId(self.numbered.fetch_add(1, all) + 1))
     }
 

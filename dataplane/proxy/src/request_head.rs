@@ -57,7 +57,7 @@ impl HttpProxy {
             client: peer.address,
             scheme: peer.scheme,
             trusted: peer.is_trusted,
-            origin: Some(&exchange.client_address).filter(|_| exchange.client_ip != peer.ip),
+            origin: (exchange.client_ip != peer.ip).then_some(&exchange.client_address),
             request_id: request.id_text(),
             upgrade: request.head.wants_upgrade,
             extra: text,

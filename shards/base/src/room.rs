@@ -348,8 +348,7 @@ impl Reservation {
     pub fn claim_part(&self, bytes: usize) {
         let Some(reserved) = &self.0 else { return };
 
-        let rest = |reserved: usize| Some(reserved.saturating_sub(bytes));
-        let (Ok(before) | Err(before)) = reserved.0.fetch_update(SeqCst, SeqCst, rest);
+        let before = reserved.0.update(SeqCst, SeqCst, |reserved| reserved.saturating_sub(bytes));
         let bytes = bytes.min(before);
 
         release();

@@ -88,7 +88,7 @@ impl Breaker {
     pub fn enqueue(&self, max: u32, max_pending: u32) -> Option<QueueNumber> {
         let one_more = |there: u32| (there < max_pending).then_some(there + 1);
         let order = Ordering::Relaxed;
-        self.pending.fetch_update(order, order, one_more).ok()?;
+        self.pending.try_update(order, order, one_more).ok()?;
         // Allow as many cancelled waiters again, but no more: otherwise an unresponsive Service
         // would grow the queue without bound.
         let number = self.take_number(u64::from(max) + 2 * u64::from(max_pending));
@@ -115,7 +115,7 @@ impl Breaker {
     fn take_number(&self, max: u64) -> Option<u64> {
         let left = self.left.load(Ordering::Relaxed);
         let one_more = |entered: u64| (entered.saturating_sub(left) < max).then_some(entered + 1);
-        self.entered.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()
+        self.entered.try_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()
     }
 
     /// Releases an admitted request's permit.

@@ -41,7 +41,7 @@ impl RetryBudget {
 
     /// Takes one retry from the budget. Returns `false` if the balance is too low.
     pub fn withdraw(&self) -> bool {
-        self.balance.fetch_update(Relaxed, Relaxed, |it| it.checked_sub(RETRY_COST)).is_ok()
+        self.balance.try_update(Relaxed, Relaxed, |it| it.checked_sub(RETRY_COST)).is_ok()
     }
 
     fn expire(&self, now: Nanos) {

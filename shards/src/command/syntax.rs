@@ -82,7 +82,7 @@ fn group(mut alternatives: Vec<Vec<ArgSyntax>>) -> ArgKind {
 }
 
 fn leaf(word: &'static str, words: &mut Words) -> ArgKind {
-    let name = |word: &'static str| word.strip_prefix('<')?.strip_suffix('>');
+    let name = |word: &'static str| word.strip_circumfix('<', '>');
     if let Some(name) = name(word) {
         return ArgKind::Value { name, token: None };
     }

@@ -89,8 +89,8 @@ fn numbers_of_pending_replies_wrap() {
 fn a_reply_completed_early_is_not_completed_again() {
     let (mut queue, mut ready) = (ReplyQueue::default(), Reply::default());
     let (_, late) = (queue.reserve(), queue.reserve());
-    queue.complete(late, [b'1'].as_mut_slice().into(), &mut ready);
-    queue.complete(late, [b'2'].as_mut_slice().into(), &mut ready);
+    queue.complete(late, b"1".to_vec().as_mut_slice().into(), &mut ready);
+    queue.complete(late, b"2".to_vec().as_mut_slice().into(), &mut ready);
 }
 
 #[test]
@@ -98,8 +98,8 @@ fn a_reply_completed_early_is_not_completed_again() {
 fn a_completed_reply_is_not_completed_again() {
     let (mut queue, mut ready) = (ReplyQueue::default(), Reply::default());
     let (first, _) = (queue.reserve(), queue.reserve());
-    queue.complete(first, [b'1'].as_mut_slice().into(), &mut ready);
-    queue.complete(first, [b'2'].as_mut_slice().into(), &mut ready);
+    queue.complete(first, b"1".to_vec().as_mut_slice().into(), &mut ready);
+    queue.complete(first, b"2".to_vec().as_mut_slice().into(), &mut ready);
 }
 
 #[test]
@@ -289,7 +289,7 @@ proptest! {
         }
         for i in model.open().into_iter().rev() {
             model.replies[i] = Some(vec![b'.']);
-            queue.complete(seqs[i].take().unwrap(), [b'.'].as_mut_slice().into(), &mut ready);
+            queue.complete(seqs[i].take().unwrap(), b".".to_vec().as_mut_slice().into(), &mut ready);
             model.check(&queue, &sent, &ready)?;
         }
         prop_assert!(queue.is_empty());

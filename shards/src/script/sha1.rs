@@ -22,8 +22,8 @@ pub(super) fn digest(bytes: &[u8]) -> Sha {
 pub fn hex(sha: &Sha) -> [u8; 40] {
     let digit = |half: u8| b"0123456789abcdef"[usize::from(half)];
     let mut text = [0; 40];
-    for (pair, byte) in text.chunks_exact_mut(2).zip(sha) {
-        pair.copy_from_slice(&[digit(byte >> 4), digit(byte & 15)]);
+    for (pair, byte) in text.as_chunks_mut().0.iter_mut().zip(sha) {
+        *pair = [digit(byte >> 4), digit(byte & 15)];
     }
     text
 }

@@ -42,7 +42,7 @@ impl SharedPause {
             let until = earlier.map_or(pause.until, |earlier| earlier.until.max(pause.until));
             Some(encode(Pause { until, ..pause }))
         };
-        let _ = self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, later);
+        let _ = self.0.try_update(Ordering::AcqRel, Ordering::Acquire, later);
     }
 
     /// Ends the pause.

@@ -95,7 +95,7 @@ impl Persistence {
     /// is already running.
     pub fn ask(&self) -> Option<u64> {
         let next = |state| (flags(state) == IDLE).then_some(state | REQUESTED);
-        let before = self.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, next).ok()?;
+        let before = self.state.try_update(Ordering::AcqRel, Ordering::Acquire, next).ok()?;
         self.wake();
         Some(ended(before) + 1)
     }
@@ -107,7 +107,7 @@ impl Persistence {
             flags if flags & TRUNCATES != 0 => None,
             _ => Some(state | SCHEDULED),
         };
-        match self.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, next).map(flags) {
+        match self.state.try_update(Ordering::AcqRel, Ordering::Acquire, next).map(flags) {
             Ok(IDLE) => {
                 self.wake();
                 Truncation::Started
@@ -164,11 +164,10 @@ impl Persistence {
         LONGEST_ELEMENT.begin_snapshot();
         self.began_ms.store(now.0, Ordering::Relaxed);
         let running = |state| match flags(state) {
-            IDLE => Some(state | RUNNING | TRUNCATES), // triggered by the journal's growth
-            _ => Some(state & !REQUESTED | RUNNING),
+            IDLE => state | RUNNING | TRUNCATES, // triggered by the journal's growth
+            _ => state & !REQUESTED | RUNNING,
         };
-        // The closure always returns `Some`.
-        let _ = self.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, running);
+        self.state.update(Ordering::AcqRel, Ordering::Acquire, running);
     }
 
     /// Records the end of a snapshot. `stored` is its sequence number, as announced to the shards
@@ -184,11 +183,10 @@ impl Persistence {
         }
         let next = |state| {
             let following = if state & SCHEDULED == 0 { IDLE } else { REQUESTED | TRUNCATES };
-            Some(((ended(state) + 1) << FLAG_BITS) | following)
+            ((ended(state) + 1) << FLAG_BITS) | following
         };
-        // As above.
-        let before = self.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, next);
-        if before.is_ok_and(|state| state & SCHEDULED != 0) {
+        let before = self.state.update(Ordering::AcqRel, Ordering::Acquire, next);
+        if before & SCHEDULED != 0 {
             self.wake();
         }
     }

@@ -293,7 +293,7 @@ fn why_silent(status: &RunStatus, is_empty: bool) -> Option<String> {
         "Waiting" => Some(format!("run {run} waits: {detail}")),
         "Running" | "Ending" | "Succeeded" => None,
         _ if *tries == 0 => Some(format!("run {run} never started: {state}, {detail}")),
-        _ => Some(format!("run {run} has written nothing: {state}, {detail}")).filter(|_| is_empty),
+        _ => is_empty.then(|| format!("run {run} has written nothing: {state}, {detail}")),
     }
 }
 

@@ -68,7 +68,7 @@ impl<C: PartialEq> WatchedFiles<C> {
             Err(_) if has_changed => Outcome::Doubtful,
             Err(_) => Outcome::Refused { polls: 0 },
         };
-        Some(taken).filter(|_| self.outcome != Outcome::Doubtful)
+        (self.outcome != Outcome::Doubtful).then_some(taken)
     }
 
     /// The reason why the current contents of the files are not in use, once it is confirmed.

@@ -132,7 +132,7 @@ async fn publish_events(sentinel: &Sentinel) {
 
 async fn accept(listener: TcpListener, sentinel: Arc<Sentinel>) {
     let places = Arc::new(Semaphore::new(MAX_CLIENTS));
-    for id in 1.. {
+    for id in 1..=i64::MAX {
         let Ok((mut socket, _)) = listener.accept().await else {
             tokio::time::sleep(10 * POLL_INTERVAL).await; // for example, out of descriptors
             continue;

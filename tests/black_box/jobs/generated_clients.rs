@@ -50,7 +50,7 @@ fn generated_clients_enqueue_and_read_tasks() {
     let node_js = |arguments: &str| run(&work, Path::new("node"), arguments);
     node_js("node_modules/openapi-typescript/bin/cli.js openapi.json -o api.d.ts");
     node_js(
-        "node_modules/typescript/bin/tsc --strict --skipLibCheck --target es2022 --module node16 \
+        "node_modules/typescript/bin/tsc --strict --skipLibCheck --target esnext --module nodenext \
          --types node generated_client.mts",
     );
     let output = node_js(&format!("generated_client.mjs {server}"));
@@ -61,6 +61,6 @@ fn generated_clients_enqueue_and_read_tasks() {
         .expect("a copy");
     node_js(
         "node_modules/typescript/bin/tsc --noEmit --strict --allowJs --checkJs --skipLibCheck \
-         --target es2022 --module node16 --types node newsletter.mjs",
+         --target esnext --module nodenext --types node newsletter.mjs",
     );
 }

@@ -169,7 +169,7 @@ fn signed_requests_are_delivered_once_with_their_headers() {
     apply(node.admin, &(route(&rules) + &handler.job("parameters: {URI: none}") + &keys));
     eventually("the route is there", SOON, || post(&node, "/github", "", b"").status == 401);
 
-    let others = "X-GitHub-Delivery: 72d3\r\nX-Event: push\r\nX-Own: client\r\nX-Other: a\r\n";
+    let others = "X-GitHub-Delivery: 72d3\r\nX-Event: püsh\r\nX-Own: client\r\nX-Other: a\r\n";
     let valid = sign(&dir, KEY, BODY, 0) + others;
     let forged = sign(&dir, "whsec_Zm9yZ2Vk", BODY, 0) + others;
     let late = sign(&dir, KEY, BODY, 400) + others;
@@ -191,7 +191,7 @@ fn signed_requests_are_delivered_once_with_their_headers() {
     let mut names = BTreeSet::new();
     for delivery in handler.deliveries() {
         assert_eq!(delivery.body, BODY);
-        assert_eq!(delivery.header("x-event"), Some("push"));
+        assert_eq!(delivery.header("x-event"), Some("püsh"));
         assert!(!delivery.head.contains("client") && !delivery.head.contains("x-other"));
         assert_eq!(delivery.header("x-own"), Some("job"));
 

@@ -143,12 +143,12 @@ impl Map {
                 members.push(rng.below(SERVERS));
             }
         }
-        for route in 0..NOWHERE {
+        for (route, service) in map.routes.iter_mut().enumerate() {
             if rng.chance(30) {
-                map.routes[route] = Some(rng.below(SERVICES));
+                *service = Some(rng.below(SERVICES));
             }
             if route < KEYED && rng.chance(20) {
-                map.routes[route] = None;
+                *service = None;
             }
         }
         map

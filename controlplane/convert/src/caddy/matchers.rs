@@ -153,8 +153,8 @@ impl State<'_> {
             ("path", _) => self.paths(args),
             ("path_regexp", [.., regex]) => {
                 let regex = for_path(regex, false, Unit::Char)?;
-                self.captures = Some(matching(input(PATH), &regex))
-                    .filter(|_| self.path == PathChange::Unchanged);
+                self.captures =
+                    (self.path == PathChange::Unchanged).then_some(matching(input(PATH), &regex));
                 self.on_path(&regex)
             }
             ("method", [_, ..]) => {

@@ -171,8 +171,7 @@ impl Importer<'_> {
                 self.report.note(&directive, "the variable is not set, so the line is empty");
                 continue;
             }
-            if let Some(name) = directive.name.strip_prefix('(').and_then(|it| it.strip_suffix(')'))
-            {
+            if let Some(name) = directive.name.strip_circumfix('(', ')') {
                 self.snippets.insert(name.into(), directive.block);
             } else if let Some(mut imported) = self.imported(&directive)? {
                 imported.iter_mut().for_each(|it| fill_in(it, &directive.args[1..]));

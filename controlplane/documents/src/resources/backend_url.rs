@@ -157,7 +157,7 @@ pub(crate) fn upstream(url: &str) -> Result<(Upstream, Security), String> {
         }
         _ => (authority, None),
     };
-    let ip = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
+    let ip = match host.strip_circumfix('[', ']') {
         Some(v6) => v6.parse().map(IpAddr::V6).ok(),
         None => host.parse().map(IpAddr::V4).ok(),
     };

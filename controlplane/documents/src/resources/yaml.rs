@@ -5,7 +5,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle, Tag};
+use serde_saphyr::granit_parser::{Event, Parser, Tag};
 
 use super::json;
 use super::syntax;
@@ -137,9 +137,9 @@ struct Open {
 impl Reader {
     fn take(&mut self, event: Event<'_>, at: Mark) -> Result<(), SyntaxError> {
         match event {
-            Event::DocumentStart(..) => self.clear(),
-            Event::DocumentEnd => self.documents.extend(self.root.take()),
-            Event::Scalar(text, style, anchor, tag) => {
+            Event::DocumentStart { .. } => self.clear(),
+            Event::DocumentEnd { .. } => self.documents.extend(self.root.take()),
+            Event::Scalar { value: text, style, anchor_id: anchor, tag, .. } => {
                 let kind = tag_kind(tag.as_deref(), at)?;
                 if self.wants_key() {
                     return self.key(text.into_owned(), at);
@@ -150,20 +150,20 @@ impl Reader {
                     _ if self.is_untyped && !NULLS.contains(&&*text) => {
                         Value::Text(text.into_owned())
                     }
-                    Some(_) => scalar(text.into_owned(), ScalarStyle::Plain),
-                    None => scalar(text.into_owned(), style),
+                    None if !style.is_plain() => Value::Text(text.into_owned()),
+                    _ => scalar(text.into_owned()),
                 };
                 self.put(Node { at, value }, anchor, size)?;
             }
-            Event::SequenceStart(_, anchor, tag) => {
+            Event::SequenceStart { anchor_id: anchor, tag, .. } => {
                 tag_kind(tag.as_deref(), at)?;
                 self.enter(Node { at, value: Value::List(Vec::new()) }, anchor)?;
             }
-            Event::MappingStart(_, anchor, tag) => {
+            Event::MappingStart { anchor_id: anchor, tag, .. } => {
                 tag_kind(tag.as_deref(), at)?;
                 self.enter(Node { at, value: Value::Map(Vec::new()) }, anchor)?;
             }
-            Event::SequenceEnd | Event::MappingEnd => {
+            Event::SequenceEnd { .. } | Event::MappingEnd { .. } => {
                 if let Some(Open { mut node, anchor, before, .. }) = self.open.pop() {
                     if let Value::Map(entries) = &mut node.value {
                         merge(entries);
@@ -175,8 +175,8 @@ impl Reader {
                     self.put(node, 0, 1)?;
                 }
             }
-            Event::Alias(id) => {
-                let known = self.anchors.get(&id).cloned();
+            Event::Alias { anchor_id, .. } => {
+                let known = self.anchors.get(&anchor_id).cloned();
                 let (node, size) = known.ok_or_else(|| {
                     wrong(at, "an alias within what it stands for is not supported")
                 })?;
@@ -309,11 +309,8 @@ fn merge(entries: &mut Vec<Entry>) {
     entries.extend(theirs.filter(|entry| keys.insert(entry.key.clone())).cloned());
 }
 
-/// Resolves the type of a scalar (YAML 1.2.2 section 10.3.2, core schema).
-fn scalar(text: String, style: ScalarStyle) -> Value {
-    if style != ScalarStyle::Plain {
-        return Value::Text(text);
-    }
+/// Resolves the type of a plain or tagged scalar (YAML 1.2.2 section 10.3.2, core schema).
+fn scalar(text: String) -> Value {
     match text.as_str() {
         null if NULLS.contains(&null) => Value::Null,
         "true" | "True" | "TRUE" => Value::Bool(true),

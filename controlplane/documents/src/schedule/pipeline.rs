@@ -131,7 +131,7 @@ pub fn append_items(
         if item.len() > MAX_ITEM_BYTES || item.contains('\0') {
             return Err(ListError::InvalidItem(items.len()));
         }
-        if is_for_http && http::header::HeaderValue::try_from(&item).is_err() {
+        if is_for_http && http::header::HeaderValue::from_bytes(item.as_bytes()).is_err() {
             return Err(ListError::InvalidHeader(items.len()));
         }
         items.push(item);

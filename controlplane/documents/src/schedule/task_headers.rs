@@ -33,7 +33,7 @@ pub fn check_task_header(name: &str, value: &str) -> Result<(), InvalidTaskHeade
         Err(InvalidTaskHeader::Framing(name.into()))
     } else if CREDENTIALS.contains(&lowercase.as_str()) {
         Err(InvalidTaskHeader::Credentials(name.into()))
-    } else if HeaderValue::try_from(value).is_err() {
+    } else if HeaderValue::from_bytes(value.as_bytes()).is_err() {
         Err(InvalidTaskHeader::Value(name.into()))
     } else {
         Ok(())

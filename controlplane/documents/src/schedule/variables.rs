@@ -52,7 +52,7 @@ pub fn check_variable(name: &str, value: &str) -> Result<(), InvalidVariable> {
 /// # Errors
 /// If the value has a line break or another control character.
 pub fn check_header_value(name: &str, value: &str) -> Result<(), InvalidVariable> {
-    http::header::HeaderValue::try_from(value)
+    http::header::HeaderValue::from_bytes(value.as_bytes())
         .map(drop)
         .map_err(|_| InvalidVariable::Header(name.into()))
 }

@@ -98,7 +98,7 @@ impl LightTransport {
     fn warn_of_duplicate(&self) {
         let since = self.duplicate_since.get().unwrap_or_else(Instant::now);
         let is_overdue = since.elapsed() > DUPLICATE_WARNING_AFTER;
-        self.duplicate_since.set(Some(since).filter(|_| !is_overdue));
+        self.duplicate_since.set((!is_overdue).then_some(since));
         if is_overdue {
             tracing::warn!(
                 "another worker has a copy of this data directory, and this one gets no runs; give \

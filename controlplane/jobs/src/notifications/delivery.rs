@@ -207,7 +207,8 @@ impl Sender {
         let jobs = self.jobs.documents().jobs;
         for header in &notification.options.headers_from {
             let (name, value) = resolve_header(&notification.incident.job, header, jobs.context())?;
-            let parsed = HeaderName::try_from(name).ok().zip(HeaderValue::try_from(value).ok());
+            let parsed =
+                HeaderName::try_from(name).ok().zip(HeaderValue::from_bytes(value.as_bytes()).ok());
             let (name, value) =
                 parsed.ok_or_else(|| ResolveError::NotHeader(header.source.clone()))?;
             request.headers_mut().insert(name, value);

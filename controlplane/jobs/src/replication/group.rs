@@ -555,7 +555,7 @@ mod tests {
         let now = Timestamp::UNIX_EPOCH;
         let mut scheduler = crate::Scheduler::new(State::default(), jobs, 1, now);
         for id in 0..9 {
-            let body = Some("x".repeat(60_000).into());
+            let body = Some("x".repeat(60_000));
             let task = crate::NewTask { id: Some(id.to_string()), body, ..Default::default() };
             scheduler.enqueue_tasks("a", &[task], now).unwrap();
         }

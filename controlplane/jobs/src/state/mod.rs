@@ -314,7 +314,7 @@ impl State {
     /// The part of [`Self::snapshot`] that is stored as JSON.
     pub(super) fn snapshot_without_tasks(&self) -> impl Iterator<Item = Change> {
         let counters = [Change::Counters(self.last_run, self.last_token)].into_iter();
-        let documents = Some(Change::Documents(self.documents)).filter(|_| self.documents > 0);
+        let documents = (self.documents > 0).then_some(Change::Documents(self.documents));
         let drained = self.drained.iter().map(|worker| Change::Drain(*worker, true));
         let counters = counters.chain(documents).chain(drained);
         let counters = counters.chain(self.cordoned.iter().copied().map(Change::Cordon));

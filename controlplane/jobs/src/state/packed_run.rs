@@ -224,7 +224,7 @@ mod tests {
         for ending in Ending::ALL {
             let phase = Phase::Ended(ending, started);
             let run = Run { phase, ..Run::new("a".into(), started, Cause::Request) };
-            let expected = Some(run.clone()).filter(|_| ending != Ending::Unknown);
+            let expected = (ending != Ending::Unknown).then_some(run.clone());
             assert_eq!(pack(&run).and_then(|packed| unpack(&packed)), expected);
         }
         assert_eq!(pack(&Run { scheduled: Timestamp::MAX, ..typical }), None);

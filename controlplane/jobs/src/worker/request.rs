@@ -136,7 +136,7 @@ async fn exchange(
     let ending = if status.is_success() { Ending::Succeeded } else { Ending::Failed };
     Ok(AttemptResult {
         retry_after,
-        status: Some(status.as_u16()).filter(|_| ending == Ending::Failed),
+        status: (ending == Ending::Failed).then_some(status.as_u16()),
         ..AttemptResult::new(assignment.token, ending, format!("answered {status}"))
     })
 }
@@ -165,20 +165,21 @@ fn request(assignment: &Assignment, http: &HttpSpec) -> Result<Request<Bytes>, h
         .header("corelane-scheduled", assignment.scheduled.to_string())
         .header("corelane-fencing-token", assignment.token.0)
         .header("corelane-attempt", assignment.attempt);
+    // Values from users are passed as bytes, since `http` takes only ASCII as a string.
     if let Some(date) = &assignment.date {
-        request = request.header("corelane-scheduled-date", date);
+        request = request.header("corelane-scheduled-date", date.as_bytes());
     }
     if let Some(part) = &assignment.part {
-        request = request.header("corelane-item", &part.item);
+        request = request.header("corelane-item", part.item.as_bytes());
     }
     if let Some(task) = &assignment.task {
-        request = request.header("corelane-task-id", &task.id);
+        request = request.header("corelane-task-id", task.id.as_bytes());
         if let Some(name) = &task.name {
-            request = request.header("corelane-task-name", name);
+            request = request.header("corelane-task-name", name.as_bytes());
         }
     }
     for (name, value) in http.headers.iter().chain(&assignment.secrets.headers) {
-        request = request.header(name, value);
+        request = request.header(name, value.as_bytes());
     }
     let body = assignment.task_body().map_or(&*http.body, |body| body);
     request.body(Bytes::copy_from_slice(body.as_bytes()))

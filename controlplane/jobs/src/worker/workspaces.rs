@@ -164,7 +164,7 @@ fn allow_traversal(directory: &Path, user: u32) -> rustix::io::Result<()> {
     let mut stored = [0; 4_096];
     let length = getxattr(directory, ATTRIBUTE, &mut stored[..]).unwrap_or(0);
     let words = stored[..length].as_chunks::<4>().0;
-    let entries = words.get(1..).unwrap_or_default().chunks_exact(2);
+    let entries = words.get(1..).unwrap_or_default().as_chunks::<2>().0.iter();
     let known = entries.filter(|entry| entry[0] == USER).map(|entry| u32::from_le_bytes(entry[1]));
     let users: BTreeSet<u32> = known.chain([user]).collect();
     let mut acl = vec![VERSION, OWNER, [0xff; 4]];

@@ -47,7 +47,7 @@ impl ProbeRewriter<'_> {
     fn target(&self, handler: &Value, ports: &Value, is_hook: bool) -> Option<ProbeTarget> {
         let (http, is_https) = (handler.get("httpGet"), handler["httpGet"]["scheme"] == "HTTPS");
         let action = match http {
-            Some(request) => Some(request).filter(|_| is_hook || is_https || self.includes_http),
+            Some(request) => (is_hook || is_https || self.includes_http).then_some(request),
             None => handler.get("tcpSocket").filter(|_| !is_hook),
         }?;
         let named = || items(ports).find(|it| it["name"] == action["port"]);

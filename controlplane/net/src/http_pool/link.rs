@@ -69,6 +69,7 @@ impl Link {
     }
 
     /// Sends a request. The error has the request if no byte of it was written.
+    #[expect(clippy::result_large_err, reason = "hyper's error holds the request, for a retry")]
     pub(super) async fn send(
         &mut self,
         request: Request<Body>,

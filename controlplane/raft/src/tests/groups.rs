@@ -106,12 +106,15 @@ fn an_abandoned_change_of_voters_is_completed() {
         let leader = start_leader(&authority).await;
         let member = start(&authority, 2, Folder::new()).await;
         leader.group.add(2, &member.address).await.unwrap();
+        let third = start(&authority, 3, Folder::new()).await;
+        leader.group.add(3, &third.address).await.unwrap();
+
         // One poll sends the first step, and dropping the future leaves out the second.
-        assert!(leader.group.set_voters([1, 2].into()).now_or_never().is_none());
+        assert!(leader.group.set_voters([1, 2, 3].into()).now_or_never().is_none());
         let voters =
             || member.group.metrics().membership_config.membership().get_joint_config().clone();
-        until(|| voters().len() == 1 && voters()[0].len() == 2).await;
-        tokio::join!(leader.group.stop(), member.group.stop());
+        until(|| voters().len() == 1 && voters()[0].len() == 3).await;
+        tokio::join!(leader.group.stop(), member.group.stop(), third.group.stop());
     });
 }
 

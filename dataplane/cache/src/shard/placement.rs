@@ -47,7 +47,7 @@ impl SharedPlacement {
     /// prevents moves.
     pub(crate) fn begin_move(self: &Arc<Self>) -> Option<TransitGuard> {
         let add = |transit| (transit < SEARCH).then_some(transit + MOVE);
-        self.transit.fetch_update(Ordering::AcqRel, Ordering::Acquire, add).ok()?;
+        self.transit.try_update(Ordering::AcqRel, Ordering::Acquire, add).ok()?;
         Some(TransitGuard { placement: self.clone(), amount: MOVE })
     }
 

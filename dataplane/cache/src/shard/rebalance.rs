@@ -167,7 +167,7 @@ impl SharedRebalance {
     /// Applies `change` atomically. Returns whether the phase has changed.
     fn update(&self, change: impl Fn(RebalanceState) -> Option<RebalanceState>) -> bool {
         let mut phase = Phase::Stable;
-        let before = self.state.fetch_update(SeqCst, SeqCst, |word| {
+        let before = self.state.try_update(SeqCst, SeqCst, |word| {
             change(RebalanceState::decode(word))
                 .inspect(|new| phase = new.phase)
                 .map(RebalanceState::encode)

@@ -135,7 +135,7 @@ fn receive_batch(fd: BorrowedFd<'_>, batch: &mut DatagramBatch) {
     let mut headers: [libc::mmsghdr; BATCH_MESSAGES] = unsafe { zeroed() };
     let mut controls = [Control::default(); BATCH_MESSAGES];
 
-    for (slot, memory) in batch.memory().chunks_exact_mut(MESSAGE_BYTES).enumerate() {
+    for (slot, memory) in batch.memory().as_chunks_mut::<MESSAGE_BYTES>().0.iter_mut().enumerate() {
         slices[slot] = libc::iovec { iov_base: memory.as_mut_ptr().cast(), iov_len: memory.len() };
 
         let header = &mut headers[slot].msg_hdr;

@@ -47,7 +47,7 @@ pub fn normalize_pem(pem: &[u8]) -> Vec<u8> {
         pem.iter().filter(|byte| matches!(byte, 1..0x80)).map(|it| *it as char).collect();
     let separated = ascii.replace("-----BEGIN ", "\n-----BEGIN ");
     let lines = separated.split(['\r', '\n']).map(str::trim).filter(|line| !line.is_empty());
-    lines.flat_map(|line| line.bytes().chain([b'\n'])).collect()
+    lines.flat_map(|line| line.bytes().chain(*b"\n")).collect()
 }
 
 /// The certificates of a PEM file; at least one.

@@ -82,7 +82,7 @@ impl<T: Send + Sync + 'static> Current<T> {
 
     pub(super) fn reserve(&self) -> Option<Reservation<'_>> {
         let one_more = |live| (live < GENERATIONS).then_some(live + 1);
-        self.live.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()?;
+        self.live.try_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()?;
         Some(Reservation(&self.live))
     }
 

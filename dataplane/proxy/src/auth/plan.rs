@@ -72,9 +72,7 @@ impl RuleAuth {
             .chain(filters.auth.iter().filter_map(|auth| Some(&auth.api_key.as_ref()?.header)))
             .chain(&template_headers);
         Self {
-            identity_headers: identity_headers
-                .flat_map(|name| name.bytes().chain([b',']))
-                .collect(),
+            identity_headers: identity_headers.flat_map(|name| name.bytes().chain(*b",")).collect(),
             policies: filters.auth.iter().map(|auth| AuthPlan::new(auth, config, inputs)).collect(),
             logged_claims,
             template_headers,

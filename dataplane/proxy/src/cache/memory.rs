@@ -60,9 +60,7 @@ impl Memory {
     /// Counts another memory file, unless the cache has its share of the file descriptors.
     pub(super) fn permit_file(self: &Arc<Self>) -> Option<FilePermit> {
         let max = descriptors::max_cache_files().min(MAX_FILES);
-        self.files
-            .fetch_update(Relaxed, Relaxed, |files| (files < max).then_some(files + 1))
-            .ok()?;
+        self.files.try_update(Relaxed, Relaxed, |files| (files < max).then_some(files + 1)).ok()?;
         Some(FilePermit(self.clone()))
     }
 
@@ -74,7 +72,7 @@ impl Memory {
 
         let limit = self.limit.load(Relaxed);
         let add = |used: usize| used.checked_add(bytes).filter(|sum| *sum <= limit);
-        self.used.fetch_update(Relaxed, Relaxed, add).ok()?;
+        self.used.try_update(Relaxed, Relaxed, add).ok()?;
         Some(Reservation { memory: self.clone(), bytes })
     }
 

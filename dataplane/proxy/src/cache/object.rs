@@ -240,7 +240,7 @@ impl ObjectState {
     /// Returns `false` if another request has already started a refresh.
     pub(super) fn claim_refresh(&self, now: Nanos) -> bool {
         let claim = |next: u64| (next <= now.0).then_some(u64::MAX);
-        self.next_refresh.fetch_update(Relaxed, Relaxed, claim).is_ok()
+        self.next_refresh.try_update(Relaxed, Relaxed, claim).is_ok()
     }
 
     pub(super) fn allow_refresh(&self, at: Nanos) {

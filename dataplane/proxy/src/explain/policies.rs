@@ -156,7 +156,7 @@ impl Walk<'_> {
             PathForm::Decoded => true,
             PathForm::Merged => false,
         };
-        let preserved = Some(received).filter(|_| is_preserved && received != path);
+        let preserved = (is_preserved && received != path).then_some(received);
         self.judge_paths((port, rule), PathSource::Client, |paths, check| {
             paths.of_request(preserved, &mut Vec::new(), check)
         })?;

@@ -359,7 +359,7 @@ mod tests {
     #[test]
     fn eight_bytes_are_plain_when_each_is() {
         for (byte, at) in (0..=255u8).flat_map(|byte| (0..8).map(move |at| (byte, at))) {
-            for other in [b' ', b'~', b'!', b'#', b'[', b']'] {
+            for other in *b" ~!#[]" {
                 let mut word = [other; 8];
                 word[at] = byte;
                 let expected = (0x20..0x7f).contains(&byte) && byte != b'"' && byte != b'\\';

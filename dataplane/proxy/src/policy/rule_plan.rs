@@ -89,7 +89,7 @@ impl ActiveConfig {
         let shortcuts: Vec<_> = shortcuts.collect();
         for (plan, shortcut) in self.rule_plans.iter_mut().zip(shortcuts) {
             let Some((shortcut, asks)) = shortcut else { continue };
-            plan.shortcut = Some(shortcut).filter(|_| !asks);
+            plan.shortcut = (!asks).then_some(shortcut);
             plan.only = match shortcut {
                 PreselectedBackend::Endpoint(target) => Some(target),
                 PreselectedBackend::Backend(_) => None,

@@ -128,7 +128,7 @@ impl Exchange {
             state.inherit(&[SET_COOKIE], values);
             state.inherit(&ACCEL_HEADERS, values);
         }
-        state.backend_status = Some(head.status).filter(|_| is_error || is_redirect);
+        state.backend_status = (is_error || is_redirect).then_some(head.status);
         state.backend_status.map(|_| state.record_response(fields, bytes))
     }
 

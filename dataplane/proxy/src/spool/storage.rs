@@ -245,7 +245,7 @@ struct Quota<'a> {
 impl Quota<'_> {
     fn try_add(self, amount: u64) -> bool {
         let add = |used: u64| used.checked_add(amount).filter(|sum| *sum <= self.max);
-        self.used.fetch_update(Relaxed, Relaxed, add).is_ok()
+        self.used.try_update(Relaxed, Relaxed, add).is_ok()
     }
 }
 

@@ -59,7 +59,7 @@ impl Node {
             self.operations += 1;
             let outcome = self.store.apply(&self.rule, name, caller.operation, self.time());
             let outcome = self.shards[shard].complete(name, caller, outcome, self.now);
-            verdict = Some(outcome.verdict).filter(|_| caller.waiter != Waiter::Nobody).or(verdict);
+            verdict = (caller.waiter != Waiter::Nobody).then_some(outcome.verdict).or(verdict);
         }
         verdict
     }

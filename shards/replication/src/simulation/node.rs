@@ -276,7 +276,7 @@ impl Process {
         let mut outgoing = self.act(disk)?;
         self.step_walk();
         let wanted = self.replicator.wanted_mode();
-        self.mode = Some(wanted).filter(|_| shards_settle || self.mode == Some(wanted));
+        self.mode = (shards_settle || self.mode == Some(wanted)).then_some(wanted);
         if shards_settle {
             self.apply_batches()?;
             self.follow_slots(disk)?;

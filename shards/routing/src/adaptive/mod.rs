@@ -110,7 +110,7 @@ impl AdaptiveLimit {
     pub fn enter(&self, now: Nanos) -> bool {
         let limit = self.limit.load(Relaxed);
         let one_more = |in_flight: u32| (in_flight < limit).then(|| in_flight + 1);
-        let Ok(earlier) = self.in_flight.fetch_update(Relaxed, Relaxed, one_more) else {
+        let Ok(earlier) = self.in_flight.try_update(Relaxed, Relaxed, one_more) else {
             self.sums.add_rejection();
             self.end_stall(now);
             return false;

@@ -67,12 +67,7 @@ impl Reply {
     }
 
     #[inline]
-    fn decimal(&mut self, mut number: u64) {
-        let (mut digits, mut start) = ([0; 20], 20);
-        while start == 20 || number > 0 {
-            start -= 1;
-            (digits[start], number) = (b'0' + (number % 10) as u8, number / 10);
-        }
-        self.raw(&digits[start..]);
+    fn decimal(&mut self, number: u64) {
+        self.raw(number.format_into(&mut core::fmt::NumBuffer::new()).as_bytes());
     }
 }

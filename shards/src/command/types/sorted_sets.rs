@@ -71,7 +71,7 @@ impl AddOptions {
 
     /// A member's new score; `None` if the options forbid the update.
     fn new_score(self, old: Option<f64>, score: f64) -> Result<Option<f64>, CommandError> {
-        let Some(old) = old else { return Ok(Some(score).filter(|_| !self.only_old)) };
+        let Some(old) = old else { return Ok((!self.only_old).then_some(score)) };
         if self.only_new {
             return Ok(None);
         }
@@ -80,7 +80,7 @@ impl AddOptions {
             return Err(CommandError::Text("ERR resulting score is not a number (NaN)"));
         }
         let refused = self.only_up && score <= old || self.only_down && score >= old;
-        Ok(Some(score).filter(|_| !refused))
+        Ok((!refused).then_some(score))
     }
 }
 

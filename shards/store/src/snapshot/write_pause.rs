@@ -35,7 +35,7 @@ pub fn expire_write_pause(now: Nanos) {
     };
 
     // An error means that the deadline stays.
-    let _ = DEADLINE.fetch_update(Relaxed, Relaxed, next);
+    let _ = DEADLINE.try_update(Relaxed, Relaxed, next);
 }
 
 /// Whether a pause has ended in vain since the last call, because its key kept changing.

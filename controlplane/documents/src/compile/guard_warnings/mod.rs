@@ -379,11 +379,11 @@ impl<'c> Built<'c> {
         match &template.0[..] {
             _ if template.is_literal() => None,
             [Part::Variable(Variable::Path), Part::Text(text), ..] => {
-                Some(Self::Ending(text)).filter(|_| !text.starts_with('?') && text != "/")
+                (!text.starts_with('?') && text != "/").then_some(Self::Ending(text))
             }
             [Part::Variable(Variable::Path | Variable::RequestUri), ..] => None,
             [Part::Text(text), Part::Variable(Variable::Search)] if !text.is_empty() => None,
-            [Part::Text(text), ..] => Some(Self::Below(text)).filter(|_| !text.contains('?')),
+            [Part::Text(text), ..] => (!text.contains('?')).then_some(Self::Below(text)),
             _ => Some(Self::Below("/")),
         }
     }

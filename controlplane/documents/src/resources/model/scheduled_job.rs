@@ -414,7 +414,9 @@ fn http_of(node: &Node, reader: &mut ModelReader<'_>) -> Option<HttpSpec> {
     for entry in node.get("headers").map_or(&[][..], Node::entries) {
         let (name, value) = (&entry.key, entry.value.text().unwrap_or_default());
         let displayed = name.escape_debug();
-        if HeaderName::try_from(name.as_str()).is_err() || HeaderValue::try_from(value).is_err() {
+        if HeaderName::try_from(name.as_str()).is_err()
+            || HeaderValue::from_bytes(value.as_bytes()).is_err()
+        {
             reader.error(entry.at, format!("spec.http.headers: '{displayed}' cannot be sent"));
         } else if RESERVED.iter().any(|own| name.eq_ignore_ascii_case(own)) {
             reader.error(entry.at, format!("spec.http.headers.{name}: the node sends its own"));

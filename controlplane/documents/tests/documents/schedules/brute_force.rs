@@ -76,9 +76,7 @@ fn runs_match_a_scan_of_every_minute() {
         }
         if rng.bool() {
             // Most date restrictions would match nothing within the scanned days.
-            for field in 3..6 {
-                sample.fields[field] = vec![super::sample::Item::Star];
-            }
+            sample.fields[3..6].fill_with(|| vec![super::sample::Item::Star]);
         }
         let (name, from) = place(&mut rng, &names);
         let zone = zone(&name).expect("a zone");
@@ -110,9 +108,7 @@ fn runs_match_a_scan_of_thirty_years() {
     for _ in 0..60 {
         let mut sample = Sample::random(&mut rng);
         sample.with_seconds = false;
-        for field in 0..3 {
-            sample.fields[field] = vec![super::sample::Item::Value(0)];
-        }
+        sample.fields[..3].fill_with(|| vec![super::sample::Item::Value(0)]);
         let dates =
             jiff::civil::date(2000, 1, 1).series(1.day()).take_while(|day| day.year() < 2030);
         let expected: Vec<_> = dates.filter(|date| sample.fits_day(*date)).collect();

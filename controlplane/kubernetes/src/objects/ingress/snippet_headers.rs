@@ -75,7 +75,7 @@ impl HeaderEdits {
 
     /// Applies a statement of the snippet `annotation`. `None` unless it is served as written.
     fn apply(&mut self, annotation: &str, statement: &Directive) -> Option<()> {
-        let name = Some(&*statement.name).filter(|_| statement.block.is_empty())?;
+        let name = statement.block.is_empty().then_some(&*statement.name)?;
         let words = [vec![name], statement.args()].concat();
         // A location has headers of its own, so it inherits none from the server.
         let is_in_location = annotation == "configuration-snippet";

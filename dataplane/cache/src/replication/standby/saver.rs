@@ -47,7 +47,7 @@ impl Saver {
                 tracing::warn!(file = %path.display(), "saved this cluster's keys, which the source's keys replace");
                 self.last_file = Some(path);
             });
-            return Some(result).filter(|_| self.requested.is_none());
+            return self.requested.is_none().then_some(result);
         }
         let path = match self.requested.take_if(|_| self.running.is_none())? {
             _ if node.stores.keys() == 0 => return Some(Ok(())),

@@ -107,8 +107,7 @@ pub(super) fn decode(mut input: &[u8], out: &mut Vec<u8>) -> Result<(), HpackErr
 
 /// The symbol at the start of `window`, and the length of its code.
 fn long_code(window: u64) -> (u16, usize) {
-    for bits in SHORT_CODE_BITS + 1..=MAX_CODE_BITS {
-        let range = TABLES.by_length[bits];
+    for (bits, range) in TABLES.by_length.iter().enumerate().skip(SHORT_CODE_BITS + 1) {
         let offset = ((window >> (64 - bits)) as u32).wrapping_sub(range.first_code);
         if offset < range.count {
             return (TABLES.symbols[(range.first_symbol + offset) as usize], bits);

@@ -279,7 +279,7 @@ impl<'a> Subject<'a> {
 
         let matched = matcher.rule_of(candidate.path);
         let rule = match candidate.is_for_own_scripts {
-            true => Some(*own).filter(|_| matched != Some(*own))?,
+            true => (matched != Some(*own)).then_some(*own)?,
             false => matched?,
         };
 

@@ -172,7 +172,7 @@ fn parse_options(c: &Context<'_>, is_add: bool) -> Result<Options, CommandError>
             let error =
                 "ERR syntax error, MAXLEN and MINID options at the same time are not compatible";
             require(threshold.is_none(), error)?;
-            let operator = Some(c.args.at(n + 1)).filter(|_| following > 1);
+            let operator = (following > 1).then_some(c.args.at(n + 1));
             is_approximate = matches!(operator, Some(b"~"));
             n += 1 + usize::from(matches!(operator, Some(b"~" | b"=")));
             threshold = Some(if is(word, "maxlen") {

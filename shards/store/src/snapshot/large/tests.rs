@@ -131,7 +131,7 @@ fn change(store: &mut Store, (what, db, n): (u8, u8, usize)) {
             });
             set.remove(&name(n * 3));
         })),
-        14 => drop(store.set_expiry(db, key, Some(at).filter(|_| n.is_multiple_of(2)), NOW)),
+        14 => drop(store.set_expiry(db, key, n.is_multiple_of(2).then_some(at), NOW)),
         15 if n.is_multiple_of(4) => drop(store.remove(db, key, NOW)),
         16 if n.is_multiple_of(4) => {
             store.set(db, key, NewValue::Bytes(b"string"), Expiry::Never, NOW).unwrap();

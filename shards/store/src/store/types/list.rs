@@ -228,7 +228,7 @@ impl Change<'_, List> {
     pub fn pop(&mut self, end: End) {
         let elements = self.value.elements.by_ref();
         let place = match end {
-            End::Left => Some(Place::default()).filter(|_| !elements.is_empty()),
+            End::Left => (!elements.is_empty()).then_some(Place::default()),
             End::Right => elements.before(elements.end()),
         };
         if let Some(place) = place {
