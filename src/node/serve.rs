@@ -220,6 +220,7 @@ impl StartingNode {
             let _limit = GrowthLimit::start();
             if is_member {
                 start_control()?;
+                jobs.service.wait_until_settled();
             } else {
                 jobs.service.preload();
             }

@@ -375,6 +375,7 @@ impl<L: Log + 'static> SchedulerThread<L> {
         let state = self.scheduler.state();
         let jobs = state.job_count() - state.absent_count();
         let history_bytes = state.history_bytes();
+        crate::TASK_MEMORY.measure(state.tasks());
         let workers = self.scheduler.reachable();
         if is_report_due {
             self.waiting = (self.scheduler.waiting_for_workers(), Instant::now());

@@ -45,6 +45,12 @@ const DOCUMENTS: Duration = Duration::from_secs(5);
 /// failover.
 const LOOK: Duration = Duration::from_secs(1);
 
+/// How long the keys wait for an adoption at the start. A node that does not lead never begins one.
+const ADOPTION_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long the keys wait for a compaction. Entries that are not committed stay until a leader is back.
+const COMPACTION_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Timeout for committing the last results at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -96,6 +102,7 @@ pub struct JobService {
     pub(super) shared: Arc<JobState>,
     threads: Mutex<Threads>,
     ending: Arc<Ending>,
+    is_adopting: Arc<AtomicBool>,
 }
 
 /// The shutdown stages of the scheduler thread.
@@ -161,7 +168,12 @@ impl JobService {
     #[must_use]
     pub fn new(options: ServiceOptions) -> Self {
         let shared = Arc::new(JobState::new(options));
-        Self { shared, threads: Mutex::default(), ending: Arc::default() }
+        Self {
+            shared,
+            threads: Mutex::default(),
+            ending: Arc::default(),
+            is_adopting: Arc::default(),
+        }
     }
 
     /// Reads the log of a standalone node ahead of [`Self::begin`], which also reports any error.
@@ -179,6 +191,25 @@ impl JobService {
     ) -> Result<(LogFile, State), LogFileError> {
         let open = || LogFile::open(directory, self.shared.options.random);
         threads.preloaded.take().map_or_else(open, Ok)
+    }
+
+    /// Waits until a member that has just started holds its tasks only once: its logs are compacted,
+    /// and an interrupted adoption is complete.
+    pub fn wait_until_settled(&self) {
+        let Some(member) = self.shared.member.get() else { return };
+
+        self.wait_while(ADOPTION_TIMEOUT, || self.is_adopting.load(Ordering::Acquire));
+        self.wait_while(COMPACTION_TIMEOUT, || {
+            member.group.awaits_compaction() || member.config.awaits_compaction()
+        });
+    }
+
+    fn wait_while(&self, timeout: Duration, condition: impl Fn() -> bool) {
+        let deadline = Instant::now() + timeout;
+
+        while condition() && Instant::now() < deadline && !self.shared.is_ending() {
+            std::thread::sleep(RETRY_DELAY);
+        }
     }
 
     /// Starts the service with the jobs loaded at startup, unless newer ones were set since.
@@ -430,8 +461,12 @@ impl JobService {
         member.runtime.spawn(member.endpoint.until_closed(member.clone().maintain(is_founder)));
         self.start_worker(&mut threads, &identity)?;
         let (shared, ending) = (self.shared.clone(), self.ending.clone());
+        let is_adopting = self.is_adopting.clone();
+        is_adopting.store(true, Ordering::Release);
         threads.scheduler = Some(thread(move || {
             adopt_own_jobs(&member, &directory, own, &ending);
+            is_adopting.store(false, Ordering::Release);
+
             schedule(&shared, &member, &directory, &ending);
             None
         })?);

@@ -15,14 +15,14 @@ pub struct JobUsage {
     pub task_bytes: u64,
     /// The limit of `task_bytes`, for jobs that set none of their own.
     pub max_task_bytes: u64,
-    /// The memory of all tasks, with their records.
-    pub task_memory: u64,
     /// The requests with new tasks that were refused for lack of memory.
     pub refused_tasks: JobRefusals,
     /// The node whose memory has caused the latest of them, if that is another one.
     pub node_lacking_memory: Option<u64>,
     /// The approximate memory of the active runs and of the history.
     pub history_bytes: u64,
+    /// The approximate memory of the outcomes and IDs of tasks that are gone.
+    pub outcome_bytes: u64,
     /// The disk space of the logs.
     pub disk: DiskUsage,
     /// The disk space of the output of attempts that have ended.
@@ -76,10 +76,10 @@ impl JobService {
             delayed_attempts,
             task_bytes: tasks.bytes as u64,
             max_task_bytes: Usage::default_max().bytes as u64,
-            task_memory: tasks.memory() as u64,
             refused_tasks: JobRefusals { count: TASK_MEMORY.refusals(), job: refusal.largest_job },
             node_lacking_memory: refusal.lacking_node.map(|node| node.0),
             history_bytes: self.shared.history_bytes() as u64,
+            outcome_bytes: TASK_MEMORY.outcome_bytes(),
             disk: self.shared.disk.usage(),
             output_bytes: output.bytes(),
             lost_outputs: JobRefusals { count: output.lost_outputs(), job: output.main_writer() },

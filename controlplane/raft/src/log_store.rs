@@ -17,6 +17,7 @@ use tokio::sync::Notify;
 
 use super::compaction::MAX_BYTES;
 use super::log_file::{Done, Journal, Kind, Record};
+use super::memory_check::is_loading;
 use super::types::{Entry, LogId, TypeConfig, Vote};
 use super::wire::Wire;
 
@@ -119,12 +120,16 @@ impl LogStore {
     pub(super) fn new(journal: Arc<dyn Journal>, records: Vec<Record>) -> io::Result<Self> {
         let memory = Memory::from_records(records)?;
 
-        let grown = Arc::new(Notify::new());
-        if memory.bytes > MAX_BYTES {
-            grown.notify_one();
+        let store = Self {
+            memory: Arc::new(Mutex::new(memory)),
+            journal,
+            limit: Arc::new(AtomicUsize::new(MAX_BYTES)),
+            grown: Arc::default(),
+        };
+        if store.exceeds_limit() {
+            store.grown.notify_one();
         }
-        let limit = Arc::new(AtomicUsize::new(MAX_BYTES));
-        Ok(Self { memory: Arc::new(Mutex::new(memory)), journal, limit, grown })
+        Ok(store)
     }
 
     /// Sets the log size above which compaction is due.
@@ -136,7 +141,7 @@ impl LogStore {
     pub(super) fn limit(&self) -> usize {
         let limit = self.limit.load(Ordering::Relaxed);
 
-        if room::is_short() { limit.min(room::unit() / 2) } else { limit }
+        if is_loading() || room::is_short() { limit.min(room::unit() / 2) } else { limit }
     }
 
     /// Waits until the log exceeds its size limit.

@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use atomic_file::stored_file;
-use base::room::{self, Need};
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::Notify;
 
 use super::compaction::MAX_BYTES;
+use super::memory_check::lacks_room;
 use super::snapshot::{self, Content, FILE, Snapshot, SnapshotData, SnapshotHandle, invalid};
 use super::types::{Entry, LogId, Response, SnapshotMeta, StoredMembership, TypeConfig};
 use super::wire::Wire;
@@ -247,7 +247,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Machine {
     async fn build_snapshot(&mut self) -> io::Result<SnapshotHandle> {
         let machine = self.clone();
         // Without room, new entries wait for this snapshot, and a new thread would touch another heap.
-        if !room::has(Need::Write, 0) {
+        if lacks_room() {
             let build = move || machine.handle(machine.save_current());
             return Ok(tokio::task::spawn_blocking(build).await?);
         }

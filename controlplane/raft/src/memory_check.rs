@@ -44,7 +44,7 @@ const COMPACTION_INTERVAL: Duration = Duration::from_secs(10);
 /// The bytes that entries and snapshots may still add while a [`GrowthLimit`] exists.
 static GROWTH_LEFT: AtomicU64 = AtomicU64::new(u64::MAX);
 
-/// Limits what the leaders may add to this process's memory, until it is dropped. The free memory of a
+/// Keeps the logs short, and limits what the leaders may add, until it is dropped. The free memory of a
 /// node that is still loading its keys belongs to those.
 #[derive(Debug)]
 pub struct GrowthLimit(());
@@ -62,6 +62,11 @@ impl Drop for GrowthLimit {
     fn drop(&mut self) {
         GROWTH_LEFT.store(u64::MAX, Relaxed);
     }
+}
+
+/// Whether a [`GrowthLimit`] exists.
+pub(crate) fn is_loading() -> bool {
+    GROWTH_LEFT.load(Relaxed) != u64::MAX
 }
 
 /// Counts `bytes` against the [`GrowthLimit`], if they fit.
@@ -82,9 +87,14 @@ fn has_room(bytes: u64) -> bool {
     fits()
 }
 
-/// Whether the node has no room for more data, and a compaction of `log` will free some.
+/// Whether the node has no room for more data, or owes it to its keys.
+pub(crate) fn lacks_room() -> bool {
+    is_loading() || !room::has(Need::Write, 0)
+}
+
+/// Whether the node [`lacks_room`], and a compaction of `log` will free some.
 pub(crate) fn awaits_compaction(log: &LogStore) -> bool {
-    !room::has(Need::Write, 0) && log.exceeds_limit()
+    lacks_room() && log.exceeds_limit()
 }
 
 /// Delays the entries of a leader for a moment while the node [`awaits_compaction`].
@@ -161,7 +171,11 @@ impl MemoryCheck {
     fn shortage_within(&self, period: Duration, now: Instant) -> Option<Shortage> {
         let recent = self.rejections().filter(|it| now.duration_since(it.latest) < period)?;
 
-        Some(recent.shortage).filter(|shortage| *shortage != Shortage::Brief)
+        match recent.shortage {
+            Shortage::Brief => None,
+            Shortage::Loading if !is_loading() => None,
+            shortage => Some(shortage),
+        }
     }
 
     fn rejections(&self) -> MutexGuard<'_, Option<Rejections>> {

@@ -100,7 +100,12 @@ impl Member {
     ) -> Result<Response, ClusterError> {
         let json = serde_json::to_string(&command);
         let json = json.map_err(|error| ClusterError::Failed(error.to_string()))?;
+        let only_deletes = matches!(&command, Command::Write(change) if change.documents.iter().all(|it| it.text.is_none()));
         drop(command);
+
+        if !only_deletes {
+            self.check_room_of_members(json.len()).await?;
+        }
 
         let response = match json.len() > MAX_WHOLE_BYTES {
             true => self.commit_parts(&json, base).await?,

@@ -24,6 +24,7 @@ use super::fitness::{Unfit, Verdict};
 use super::join::JoinRequest;
 use super::machine::{Command, Replicated, Response};
 use super::member_reports::{MemberReports, OwnState, Report, named, plain};
+use super::member_room;
 use super::renewing_programs::RenewingPrograms;
 use super::rotation::Rotation;
 use super::{NODES, NodeStatus, health, identity, stats, tap};
@@ -77,6 +78,8 @@ pub(crate) enum ClusterError {
     NoQuorum(String),
     /// The change was made, and has done the harm that the message names.
     Harmful(String),
+    /// A member lacks the memory for a change, which was not made.
+    NoRoom(String),
     /// Any other failure, with its message.
     Failed(String),
 }
@@ -84,9 +87,10 @@ pub(crate) enum ClusterError {
 impl fmt::Display for ClusterError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NoQuorum(reason) | Self::Harmful(reason) | Self::Failed(reason) => {
-                f.write_str(reason)
-            }
+            Self::NoQuorum(reason)
+            | Self::Harmful(reason)
+            | Self::NoRoom(reason)
+            | Self::Failed(reason) => f.write_str(reason),
         }
     }
 }
@@ -586,6 +590,7 @@ impl Member {
                 let response = self.group.propose_to_majority(body.to_vec()).await;
                 response.map_err(|error| error.to_string())
             }
+            member_room::HAS_ROOM => written(&member_room::has_room(read(body)?)),
             STATUS => {
                 let status = self.group.status();
                 if !self.leads(&status) {

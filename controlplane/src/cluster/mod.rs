@@ -33,6 +33,7 @@ mod loading_replicas;
 mod machine;
 mod member;
 mod member_reports;
+mod member_room;
 mod node_status;
 mod peer_port;
 mod purge;

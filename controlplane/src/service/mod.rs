@@ -135,7 +135,10 @@ impl fmt::Display for WriteError {
 
 impl From<ClusterError> for WriteError {
     fn from(error: ClusterError) -> Self {
-        Self::Unavailable(error.to_string())
+        match error {
+            ClusterError::NoRoom(reason) => Self::Refused(reason),
+            error => Self::Unavailable(error.to_string()),
+        }
     }
 }
 

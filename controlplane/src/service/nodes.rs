@@ -250,19 +250,21 @@ impl ControlPlane {
         Ok(())
     }
 
-    /// The documents and the history of jobs each enter a new cluster as one entry of its logs.
+    /// The documents and the history of jobs each enter a new cluster as one entry of its logs. The
+    /// outcomes of tasks are scattered over the heap, so their old memory is no help.
     fn check_room_to_bootstrap(&self, directory: &Path) -> Result<(), String> {
         /// An entry is in memory decoded, encoded, and in the buffers of the log.
         const COPIES: u64 = 6;
 
         let documents = config_store::served_file(directory).metadata().map_or(0, |it| it.len());
-        let bytes = (COPIES * documents.max(self.jobs.usage().history_bytes)) as usize;
+        let jobs = self.jobs.usage();
+        let bytes = (COPIES * documents.max(jobs.history_bytes) + jobs.outcome_bytes) as usize;
         if bytes < STEP_BYTES || room::has(Need::Work, bytes) {
             return Ok(());
         }
 
         Err(format!(
-            "this node needs {} MiB of free memory to move its documents and runs into a cluster; \
+            "this node needs {} MiB of free memory to move its documents and history into a cluster; \
              see `corelane status --budgets`",
             bytes.div_ceil(1 << 20)
         ))

@@ -70,7 +70,7 @@ pub struct Room {
     pub free: u64,
     /// The distance between two marks: a hundredth of the limit, from 2 to 800 MiB.
     pub unit: u64,
-    /// Whether the keys hold most of the used memory. They then stop before the proxies do.
+    /// Whether keys and tasks hold most of the used memory. The keys then stop before the proxies do.
     pub has_mostly_keys: bool,
     /// The part of `free` that keys and caches leave for the copies that a snapshot or a resync makes.
     pub kept_for_copies: u64,

@@ -14,12 +14,12 @@ use dataplane::publish::Publisher;
 use dataplane::shard::{MemoryLimits, ShardHandle};
 use driver::{Owner, Waker};
 use host_info::memory::MemoryReading;
-use jobs::{JobService, TASK_MEMORY};
+use jobs::TASK_MEMORY;
 use shards::settings::Settings;
 use store::journal::LONGEST_ELEMENT;
 
 use crate::node::startup::shard_threads::ShardThreads;
-use policy::{Policy, Sample};
+use policy::{Policy, Sample, TaskReserve};
 use source::RoomSource;
 pub(crate) use source::install_source;
 
@@ -66,7 +66,7 @@ pub(crate) struct MemoryMonitor(Arc<Mutex<MemoryReport>>);
 
 impl MemoryMonitor {
     /// Starts the thread, unless `--memory-limit` is 0 or the memory cannot be measured.
-    pub(crate) fn start(shards: &ShardThreads, jobs: Arc<JobService>) -> io::Result<Self> {
+    pub(crate) fn start(shards: &ShardThreads) -> io::Result<Self> {
         let monitor = Self::default();
         let Some(source) = RoomSource::get() else { return Ok(monitor) };
         source.shards.store(shards.handles.len() as u64, Relaxed);
@@ -76,9 +76,9 @@ impl MemoryMonitor {
             shards: shards.handles.clone(),
             wakers: shards.wakers.clone(),
             settings: shards.settings.clone(),
-            jobs,
             monitor: monitor.clone(),
             policy: Policy::default(),
+            task_reserve: TaskReserve::default(),
             limits: MemoryLimits::default(),
             heap: Heap::new(),
         };
@@ -157,9 +157,9 @@ struct Watch {
     shards: Arc<[Arc<ShardHandle>]>,
     wakers: Vec<Waker>,
     settings: Publisher<Settings>,
-    jobs: Arc<JobService>,
     monitor: MemoryMonitor,
     policy: Policy,
+    task_reserve: TaskReserve,
     /// The limits that are in force.
     limits: MemoryLimits,
     heap: Heap,
@@ -192,14 +192,19 @@ impl Watch {
             };
             let used = reading.used;
             let held = self.holdings();
-            self.source.has_mostly_keys.store(held.keys > used / 2, Relaxed);
+            self.source.has_mostly_keys.store(held.keys + TASK_MEMORY.held() > used / 2, Relaxed);
 
             let longest = held.keys.min(LONGEST_ELEMENT.bytes() as u64);
             let key_shards = self.sum(|shard| shard.shard_stats.key_shards.get()).max(1);
             let longest_name = held.keys.min(LONGEST_ELEMENT.name_bytes() as u64);
             let kept = policy::room_for_copies(longest, key_shards, reading.limit)
                 .max(policy::room_for_removal(longest_name, reading.limit))
-                + policy::room_for_clients(self.clients());
+                + policy::room_for_clients(self.clients())
+                + self.task_reserve.follow(
+                    TASK_MEMORY.needed_for_change(),
+                    reading.limit,
+                    Instant::now(),
+                );
             self.source.kept_for_copies.store(kept, Relaxed);
 
             let room = self.source.room();
@@ -256,12 +261,14 @@ impl Watch {
             caches: (held.pages + held.static_files).saturating_sub(room.unit),
             redis_clients: held.redis_clients,
             wanted: self.shards[0].memory_pressure.take_wanted_room(),
+            task_reserve: self.task_reserve.bytes(),
         };
         let limits = self.policy.decide(&sample);
         let old = std::mem::replace(&mut self.limits, limits);
         self.shards[0].memory_pressure.set(limits);
-        TASK_MEMORY
-            .set_room((room.free < AMPLE_BYTES).then(|| room.above(Need::Write).max(0) as u64));
+
+        let for_tasks = room.above(Need::Write) - self.task_reserve.bytes() as i64;
+        TASK_MEMORY.set_room((room.free < AMPLE_BYTES).then_some(for_tasks.max(0) as u64));
 
         let page_ceiling = room.cache_limit(self.heap.peak_pages.max(held.pages));
         self.shards[0].response_cache.set_ceiling(page_ceiling as usize);
@@ -295,9 +302,7 @@ impl Watch {
         let is_crowded =
             reading.used >= reading.mark(CROWDED_MARK) && reading.foreign() > reading.used / 2;
 
-        // The tasks are behind a lock of the scheduler.
-        let tasks = if is_high && held.max_http > 0 { self.jobs.usage().task_memory } else { 0 };
-        let others = held.total() - held.max_http + tasks;
+        let others = held.total() - held.max_http + TASK_MEMORY.held();
 
         let mut report = self.monitor.lock();
         report.own_bytes = Some(reading.own);

@@ -1,5 +1,7 @@
 //! The ceilings of the consumers that do not ask for each byte: keys, Redis clients and unsent responses.
 
+use std::time::{Duration, Instant};
+
 use base::room::{AMPLE_BYTES, Need, Room};
 use dataplane::shard::MemoryLimits;
 use store::journal::NAME_COPIES;
@@ -19,6 +21,8 @@ const HTTP_BURST_BYTES: u64 = 512 << 20;
 const COPY_UNITS: u64 = 2;
 /// The copies of an element of up to a unit that queues and the heap may hold.
 const QUEUED_COPIES: u64 = 6;
+/// How long the room for deleted tasks stays reserved, since their deletion is still using it.
+const TASK_RESERVE_TIME: Duration = Duration::from_secs(5);
 
 /// The state of the memory, in bytes.
 #[derive(Clone, Copy, Debug)]
@@ -34,6 +38,8 @@ pub(super) struct Sample {
     pub(super) redis_clients: u64,
     /// The largest write that has lacked room in a cache that evicts; 0 if none has.
     pub(super) wanted: u64,
+    /// The bytes of the [`TaskReserve`].
+    pub(super) task_reserve: u64,
 }
 
 /// What earlier samples have left.
@@ -69,7 +75,9 @@ impl Policy {
         let left = sample.caches.saturating_add_signed(room.above(Need::Keys));
         let previous = self.limits.key_ceiling;
 
-        if wanted > 0 && room.above(Need::Buffer) < wanted as i64 {
+        // A cache that evicts also makes way for tasks that have outgrown their room.
+        let needed = wanted + sample.task_reserve.saturating_sub(sample.caches);
+        if needed > 0 && room.above(Need::Buffer) < needed as i64 {
             let step = (room.unit + wanted) / SHEDDING_DIVISOR;
             let lowered = limited_keys.saturating_sub(step).max(1);
             return if previous > 0 { lowered.min(previous) } else { lowered };
@@ -134,6 +142,32 @@ pub(super) fn room_for_clients(clients: u64) -> u64 {
     clients / CLIENTS_PER_STEP * CLIENTS_PER_STEP * CLIENT_BYTES
 }
 
+/// The further bytes that keys, caches and new tasks must leave free, so that all tasks can be deleted.
+#[derive(Debug, Default)]
+pub(super) struct TaskReserve {
+    bytes: u64,
+    /// When the tasks last needed the whole reserve.
+    needed_at: Option<Instant>,
+}
+
+impl TaskReserve {
+    /// Follows the bytes that are `needed` of `limit`, and returns the reserve.
+    pub(super) fn follow(&mut self, needed: u64, limit: u64, now: Instant) -> u64 {
+        // New tasks leave that much anyway.
+        let bytes = needed.saturating_sub(Room::unit_of(limit));
+        let has_expired = self.needed_at.is_none_or(|at| now - at >= TASK_RESERVE_TIME);
+
+        if bytes >= self.bytes || has_expired {
+            *self = Self { bytes, needed_at: Some(now) };
+        }
+        self.bytes
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+}
+
 /// Unsent HTTP bytes get a quarter of the room, since their buffers are larger than their contents.
 fn http_unsent_limit(room: Room) -> u64 {
     let left = room.above(Need::Write).max(0) as u64;
@@ -163,6 +197,7 @@ mod tests {
             caches: 0,
             redis_clients: 0,
             wanted: 0,
+            task_reserve: 0,
         }
     }
 
@@ -198,6 +233,17 @@ mod tests {
     }
 
     #[test]
+    fn the_reserve_for_tasks_outlasts_their_deletion() {
+        let mut reserve = TaskReserve::default();
+        let start = Instant::now();
+        let mut follow = |needed, seconds| {
+            reserve.follow(needed * MB, 1_000 * MB, start + Duration::from_secs(seconds)) / MB
+        };
+
+        assert_eq!([follow(5, 0), follow(70, 1), follow(20, 5), follow(20, 6)], [0, 60, 60, 10]);
+    }
+
+    #[test]
     fn caches_count_as_room_for_keys() {
         let with_pages = Sample { caches: 100 * MB, ..sample(800, 950) };
 
@@ -212,6 +258,17 @@ mod tests {
         };
 
         assert_eq!([ceiling(900, 975), ceiling(898, 960), ceiling(896, 954)], [898, 896, 896]);
+    }
+
+    #[test]
+    fn it_also_shrinks_until_the_reserve_for_tasks_is_free() {
+        let mut policy = Policy::default();
+        let mut ceiling = |keys, used| {
+            policy.decide(&Sample { task_reserve: 20 * MB, ..sample(keys, used) }).key_ceiling
+        };
+
+        assert!(ceiling(900, 950) < 900 * MB);
+        assert!(ceiling(880, 930) > 880 * MB);
     }
 
     #[test]

@@ -193,7 +193,7 @@ impl BudgetMeter {
             row("spool", self.sum(|it| it.protocols.http.spool_memory.get()))
                 .limit(self.bodies.settings().spool_memory),
             row("tasks", jobs.task_bytes).limit(jobs.max_task_bytes).refused(refused.tasks),
-            row("job_history", jobs.history_bytes),
+            row("job_history", jobs.history_bytes + jobs.outcome_bytes),
             row("commands", jobs.command_bytes).refused(refused.commands),
         ]
     }

@@ -111,7 +111,7 @@ impl DataPlaneSetup {
         let announced = replication::announced(options.announced, addresses);
         let replication = replication::set_up(ports, &shards, &storage, directory, announced)?;
 
-        let memory = MemoryMonitor::start(&shards, jobs.service.clone())
+        let memory = MemoryMonitor::start(&shards)
             .map_err(|error| format!("cannot start a thread: {error}"))?;
         let service = jobs.service.clone();
         let budgets = BudgetMeter::new(

@@ -190,10 +190,18 @@ impl Deref for LockedState<'_> {
 }
 
 impl CommittedState {
+    /// Publishes the size of the tasks. Before the first epoch, the standalone state has more of them.
+    fn measure(&self) {
+        if self.epoch > 0 {
+            crate::TASK_MEMORY.measure(self.state.tasks());
+        }
+    }
+
     fn run(&mut self, command: Command) -> Response {
         let changes = match command {
             Command::Lead(_) => {
                 self.epoch += 1;
+                self.measure();
                 return Response::Epoch(self.epoch);
             }
             Command::Change { epoch, .. } if epoch != self.epoch => return Response::Stale,
@@ -206,6 +214,7 @@ impl CommittedState {
         };
         let state = Arc::make_mut(&mut self.state);
         changes.into_iter().for_each(|change| state.apply(change));
+        self.measure();
         Response::Done
     }
 }
@@ -238,7 +247,10 @@ impl StateMachine for JobsMachine {
         rows.for_each(|rows| {
             Arc::make_mut(&mut state).apply(Change::Task(TaskChange::Add { rows }))
         });
-        *self.committed() = CommittedState { epoch, state };
+
+        let mut committed = self.committed();
+        *committed = CommittedState { epoch, state };
+        committed.measure();
         Ok(())
     }
 
@@ -260,6 +272,7 @@ impl StateMachine for JobsMachine {
         })?;
 
         *committed = CommittedState { epoch, state };
+        committed.measure();
         Ok(())
     }
 

@@ -71,6 +71,10 @@ impl TaskIds {
         self.outcomes.remove(run);
     }
 
+    pub(super) fn remembered_count(&self) -> usize {
+        self.remembered.len()
+    }
+
     pub(super) fn remembered(&self) -> impl Iterator<Item = (IdKey, RunId, Millis)> {
         self.remembered.iter().map(|((at, run), key)| (*key, *run, *at))
     }

@@ -10,12 +10,19 @@ use std::time::{Duration, Instant};
 use documents::schedule::JobName;
 use tokio::sync::Notify;
 
-use super::{TaskError, Usage};
+use super::{TaskError, Tasks, Usage};
 use crate::job_state::lock;
 use crate::state::WorkerId;
 
 /// The approximate memory of a task besides its data.
 pub(crate) const RECORD_BYTES: usize = 128;
+/// The further memory of a task while all tasks change or move at once, as by `job cancel --all`: its
+/// outcome, and the scheduler's copy of both.
+const CHANGE_BYTES: usize = 2 * RECORD_BYTES;
+/// The approximate memory of the outcome and the ID of a task that is gone.
+const OUTCOME_BYTES: usize = 128;
+/// An entry of the index of IDs. A change of many tasks copies the whole index, since IDs have no order.
+const ID_ENTRY_BYTES: usize = 32;
 /// Tasks may grow by the room divided by this: half of it, at twice their size because of the log.
 const ROOM_DIVISOR: u64 = 4;
 /// How long a member's limit holds without a heartbeat, so that a node that is gone refuses nothing.
@@ -27,6 +34,9 @@ pub static TASK_MEMORY: TaskMemory = TaskMemory {
     room: AtomicU64::new(u64::MAX),
     reported_room: AtomicU64::new(u64::MAX),
     room_shrunk: Notify::const_new(),
+    held: AtomicU64::new(0),
+    outcomes: AtomicU64::new(0),
+    needed_for_change: AtomicU64::new(0),
     refusals: AtomicU64::new(0),
     latest_refusal: Mutex::new(Refusal { largest_job: None, lacking_node: None }),
 };
@@ -40,6 +50,9 @@ pub struct TaskMemory {
     /// The room of which the latest heartbeat has offered a part.
     reported_room: AtomicU64,
     room_shrunk: Notify,
+    held: AtomicU64,
+    outcomes: AtomicU64,
+    needed_for_change: AtomicU64,
     refusals: AtomicU64,
     latest_refusal: Mutex<Refusal>,
 }
@@ -68,6 +81,31 @@ impl TaskMemory {
         if room < self.reported_room.load(Relaxed) / 4 * 3 {
             self.room_shrunk.notify_one();
         }
+    }
+
+    /// Publishes the size of this node's tasks, so that no reader needs their lock.
+    pub(crate) fn measure(&self, tasks: &Tasks) {
+        let usage = tasks.usage();
+        let outcomes = tasks.ids.outcomes.len() * OUTCOME_BYTES;
+        let for_change = usage.tasks * CHANGE_BYTES + tasks.ids.remembered_count() * ID_ENTRY_BYTES;
+
+        self.held.store((usage.memory() + outcomes) as u64, Relaxed);
+        self.outcomes.store(outcomes as u64, Relaxed);
+        self.needed_for_change.store(for_change as u64, Relaxed);
+    }
+
+    /// The memory of this node's tasks, with the outcomes of those that are gone.
+    pub fn held(&self) -> u64 {
+        self.held.load(Relaxed)
+    }
+
+    pub(crate) fn outcome_bytes(&self) -> u64 {
+        self.outcomes.load(Relaxed)
+    }
+
+    /// The memory that must stay free so that all tasks can be deleted, or move into a cluster.
+    pub fn needed_for_change(&self) -> u64 {
+        self.needed_for_change.load(Relaxed)
     }
 
     /// Like [`Self::offer`], for a heartbeat to the scheduler.

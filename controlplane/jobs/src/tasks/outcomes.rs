@@ -48,6 +48,10 @@ impl Outcomes {
         self.by_run.get(&run)
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.by_run.len()
+    }
+
     pub(super) fn iter(&self) -> impl Iterator<Item = &(RunId, Outcome)> {
         self.by_run.iter()
     }

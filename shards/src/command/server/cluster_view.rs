@@ -49,7 +49,8 @@ pub(super) fn of_shards(c: &Context<'_>) -> Vec<Group> {
             is_me: shard == c.shard.id,
             is_connected: true,
         };
-        let slots = Vec::from([first.get()..=last.get()]);
+        let range = first.get()..=last.get();
+        let slots = vec![range];
         Group { id: node.shard_id.clone(), epoch: 0, primary, replicas: Vec::new(), slots }
     });
     groups.collect()

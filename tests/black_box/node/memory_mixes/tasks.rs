@@ -17,10 +17,11 @@ const CHURN: &str = "churn";
 const TASKS_PER_REQUEST: u64 = 32;
 const BODY_BYTES: usize = 16 << 10;
 /// Memory that a full node frees to admit a few requests.
-const SPARE_BYTES: usize = 6 << 20;
+const SPARE_BYTES: usize = 10 << 20;
 
 pub(super) fn documents(backend: SocketAddr) -> String {
-    let spec = format!("http: {{url: 'http://{backend}/echo'}}, maxTaskMebibytes: 100");
+    let spec =
+        format!("http: {{url: 'http://{backend}/echo'}}, maxTasks: 1000000, maxTaskMebibytes: 100");
 
     [BACKLOG, CHURN].map(|name| document("corelane.dev/v1", "ScheduledJob", name, &spec)).concat()
 }
@@ -94,6 +95,11 @@ fn a_full_node_takes_its_tasks_through_a_restart_and_into_a_cluster() {
         first.start_again();
         first.expect("the tasks are back", || task_bytes(&first) == bytes);
 
+        // The token comes before the tasks have moved.
+        token(&first.node);
+        first.kill();
+        first.start_again();
+
         let others = join(&mix, &first);
         first.expect("the members have the tasks", || {
             others.iter().all(|other| task_bytes(other) == bytes)
@@ -103,6 +109,30 @@ fn a_full_node_takes_its_tasks_through_a_restart_and_into_a_cluster() {
         first.start_again();
         first.expect("the member has its tasks again", || task_bytes(&first) == bytes);
         assert!(first.call("DBSIZE").int() > 0, "the keys are back");
+    });
+}
+
+#[test]
+#[ignore = "all: slow, needs root"]
+fn a_full_leader_cancels_as_many_small_tasks_as_it_has_admitted() {
+    isolated(|| {
+        let mix = plain_mix(2_000_002);
+        let (first, _backend) = start(&mix);
+
+        let request = |number: u32| -> String {
+            (0..1_000)
+                .map(|n| format!("{{\"id\": \"{number}-{n}\", \"delay\": \"24h\"}}\n"))
+                .collect()
+        };
+        let enqueue = ["job", "enqueue", CHURN, "-f", "-"];
+        let admitted =
+            (0..1_000).take_while(|n| run_with(first.node.admin, &enqueue, &request(*n)).good);
+        assert!(admitted.count() > 100, "the job's own limit holds");
+
+        load(&mix, &first);
+        token(&first.node);
+        cancel_churn(&first);
+        first.expect("the tasks are gone", || task_bytes(&first) == 0);
     });
 }
 
@@ -118,6 +148,12 @@ fn a_full_member_catches_up_and_follows_more_tasks_than_it_has_room_for() {
         expect_equal(&first, &others);
         others[0].call(&format!("SET spare {}", "v".repeat(SPARE_BYTES)));
         load(&mix, &others[0]);
+
+        let page = format!("http: {{url: 'http://a/', body: {}}}", "x".repeat(60_000));
+        let job = |n| document("corelane.dev/v1", "ScheduledJob", &format!("job{n}"), &page);
+        let jobs: String = (0..80).map(job).collect();
+        let applied = run_with(first.node.admin, &["apply", "-f", "-"], &jobs);
+        assert!(!applied.good && applied.err.contains("node 2 has no memory"), "{applied:?}");
 
         others[0].kill();
         enqueue(&first, CHURN, 20);

@@ -78,11 +78,9 @@ const DIFFERENCES: &[Difference] = &[
     },
     Difference {
         engine: "croner",
-        does: "takes SUN-SUN for the whole week",
-        reason: "a range from a value to itself is that value, as MON-MON is",
-        applies: |case| {
-            case.has(|item| matches!(item, Item::Range(0, 0) | Item::RangeStep(0, 0, _)))
-        },
+        does: "ends a step from a weekday, such as FRI/2, on Saturday",
+        reason: "to cron the week ends with 7, which is Sunday",
+        applies: |case| case.sample.fields[5].iter().any(|item| matches!(item, Item::From(..))),
     },
     Difference {
         engine: "cronsim",
