@@ -110,7 +110,7 @@ fn is_idle(before: usize, now: usize) -> bool {
     now > IDLE_BYTES && now.abs_diff(before) <= now / IDLE_GROWTH
 }
 
-fn applied_index(raft: &Raft) -> Option<u64> {
+pub(super) fn applied_index(raft: &Raft) -> Option<u64> {
     raft.metrics().borrow_watched().last_applied.as_ref().map(|last| last.index)
 }
 

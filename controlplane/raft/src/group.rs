@@ -19,7 +19,7 @@ use openraft::errors::{
 };
 use openraft::{BasicNode, ChangeMembers, Instant, ReadPolicy};
 
-use super::compaction::compact_log;
+use super::compaction::{applied_index, compact_log};
 use super::config::{SNAPSHOT_MS, config};
 use super::heartbeat::{self, LastContact};
 use super::joint_consensus::complete_changes;
@@ -30,7 +30,7 @@ use super::network::{APPEND, Dialer, Raft, SNAPSHOT, install_snapshot, respond};
 use super::reversion::{Floor, lift_floors};
 use super::types::{Command, NodeId, TypeConfig};
 use crate::disk_space::{Message, SpaceCheck, available_bytes};
-use crate::memory_check::{self, EarlyCompaction, MemoryCheck, Shortage};
+use crate::memory_check::{self, EarlyCompaction, Holdings, MemoryCheck, Shortage};
 use crate::peer::{Body, CallRejection, Caller, Endpoint, Service};
 use crate::snapshot::{self, Content};
 use crate::storage_health::StorageHealth;
@@ -246,12 +246,18 @@ impl Group {
             memory_check::wait_for_room(&self.log).await;
         }
 
-        let (_, machine) = &self.files;
-        let held_bytes = match message {
-            Message::Snapshot(_) => machine.snapshot_bytes() + self.log.bytes(),
-            Message::Heartbeat | Message::Entries(_) => 0,
-        };
-        self.memory.admit(message, held_bytes as u64, std::time::Instant::now())
+        let mut held = Holdings::default();
+        match message {
+            Message::Heartbeat => {}
+            Message::Entries(_) => {
+                held.unapplied = self.log.bytes_after(applied_index(&self.raft)) as u64
+            }
+            Message::Snapshot(_) => {
+                let (_, machine) = &self.files;
+                held.replaceable = (machine.snapshot_bytes() + self.log.bytes()) as u64;
+            }
+        }
+        self.memory.admit(message, held, std::time::Instant::now())
     }
 
     /// Whether a snapshot of this size is received into a file rather than into memory.

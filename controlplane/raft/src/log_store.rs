@@ -160,6 +160,13 @@ impl LogStore {
         self.memory().bytes
     }
 
+    /// Approximate memory of the entries after `index`.
+    pub(super) fn bytes_after(&self, index: Option<u64>) -> usize {
+        let first = index.map_or(0, |index| index + 1);
+
+        self.memory().entries.range(first..).map(|(_, entry)| size(entry)).sum()
+    }
+
     pub(super) fn exceeds_limit(&self) -> bool {
         self.bytes() > self.limit()
     }

@@ -78,7 +78,7 @@ fn take_growth(bytes: u64) -> bool {
 
 /// Whether `bytes` fit, if need be once the heap has returned its free memory.
 fn has_room(bytes: u64) -> bool {
-    let fits = || room::has(Need::Completion, bytes as usize);
+    let fits = || room::has(Need::Work, bytes as usize);
     if bytes == 0 || fits() {
         return true;
     }
@@ -106,6 +106,15 @@ pub(crate) async fn wait_for_room(log: &LogStore) {
     }
 }
 
+/// What a node already holds of its group, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Holdings {
+    /// The most that a snapshot replaces.
+    pub(crate) replaceable: u64,
+    /// The entries that the state has yet to copy.
+    pub(crate) unapplied: u64,
+}
+
 /// The rejections since the last message that was admitted.
 #[derive(Clone, Copy, Debug)]
 struct Rejections {
@@ -119,11 +128,11 @@ struct Rejections {
 pub(crate) struct MemoryCheck(Mutex<Option<Rejections>>);
 
 impl MemoryCheck {
-    /// Checks that the node has room for `message`. A snapshot replaces at most `held_bytes`.
+    /// Checks that the node has room for `message`.
     pub(crate) fn admit(
         &self,
         message: Message,
-        held_bytes: u64,
+        held: Holdings,
         now: Instant,
     ) -> Result<(), Shortage> {
         let (peak, kept) = match message {
@@ -133,10 +142,11 @@ impl MemoryCheck {
             // Elections and deletions go on without any room.
             Message::Entries(bytes) if bytes < STEP_BYTES as u64 => (0, 0),
             Message::Entries(bytes) => {
-                (bytes.saturating_mul(PEAK_COPIES), bytes.saturating_mul(KEPT_COPIES))
+                let peak = bytes.saturating_mul(PEAK_COPIES).saturating_add(held.unapplied);
+                (peak, bytes.saturating_mul(KEPT_COPIES))
             }
             Message::Snapshot(bytes) => {
-                let added = bytes.saturating_sub(held_bytes);
+                let added = bytes.saturating_sub(held.replaceable);
                 (added, added)
             }
         };
@@ -218,13 +228,14 @@ mod tests {
 
     const MB: u64 = 1_000_000;
 
-    /// Checks `message` on a node that holds 30 MB, and has 4 MB left.
+    /// Checks `message` on a node that holds 30 MB, has yet to apply 1 MB, and has 4 MB left.
     fn admit(check: &MemoryCheck, message: Message, now: Instant) -> Result<(), Shortage> {
         fn nearly_full() -> Option<Room> {
-            Some(Room { free: 6 * MB, unit: 2 * MB, has_mostly_keys: true, kept_for_copies: 0 })
+            Some(Room { free: 8 * MB, unit: 2 * MB, has_mostly_keys: true, kept_for_copies: 0 })
         }
 
-        room::with_source(nearly_full, || check.admit(message, 30 * MB, now))
+        let held = Holdings { replaceable: 30 * MB, unapplied: MB };
+        room::with_source(nearly_full, || check.admit(message, held, now))
     }
 
     #[test]
@@ -232,7 +243,7 @@ mod tests {
         let fits = |message| admit(&MemoryCheck::default(), message, Instant::now()).is_ok();
 
         assert_eq!([33 * MB, 40 * MB].map(Message::Snapshot).map(fits), [true, false]);
-        assert_eq!([MB / 2, 2 * MB].map(Message::Entries).map(fits), [true, false]);
+        assert_eq!([MB / 2, 9 * MB / 10].map(Message::Entries).map(fits), [true, false]);
     }
 
     #[test]

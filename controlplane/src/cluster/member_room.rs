@@ -18,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Handles [`HAS_ROOM`].
 pub(super) fn has_room(bytes: usize) -> bool {
-    room::has(Need::Completion, bytes)
+    room::has(Need::Work, bytes)
 }
 
 impl Member {

@@ -34,6 +34,9 @@ const TASK_SHARE_INTERVAL: Duration = Duration::from_secs(1);
 /// Size of new tasks from which their table is deduplicated before that interval has passed.
 const MAX_UNSHARED_BYTES: usize = 4 << 20;
 
+/// How long a restore waits for the memory of the state that it replaces.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Maximum number of new jobs in one log entry.
 const MAX_NEW_JOBS: usize = 10_000;
 
@@ -265,7 +268,14 @@ impl StateMachine for JobsMachine {
 
         let mut json = serde_json::Deserializer::from_reader(&mut *snapshot);
         let StoredSnapshot { epoch, mut state } = StoredSnapshot::deserialize(&mut json)?;
+        let deadline = Instant::now() + RELEASE_TIMEOUT;
         attachments::read(snapshot, |rows| {
+            // A reader or a snapshot may still hold the old tasks.
+            while room::is_exhausted() && Instant::now() < deadline {
+                std::thread::sleep(LOOK / 10);
+                room::reclaim();
+            }
+
             reserved.iter().for_each(|reserved| reserved.claim_part(rows.0.len()));
             Arc::make_mut(&mut state).apply(Change::Task(TaskChange::Add { rows }));
             room::release();
