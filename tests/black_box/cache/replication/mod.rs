@@ -72,7 +72,7 @@ pub(crate) fn try_call(address: SocketAddr, words: &str) -> Option<Value> {
 
 /// Sends an idempotent command, retrying until it gets a reply.
 #[track_caller]
-fn call(node: &Node, words: &str) -> Value {
+pub(crate) fn call(node: &Node, words: &str) -> Value {
     let mut reply = None;
     eventually(words, SOON, || {
         reply = try_call(node.resp, words);

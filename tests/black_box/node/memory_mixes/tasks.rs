@@ -7,6 +7,7 @@ use support::machines::isolated;
 
 use super::consumers::Consumer;
 use super::{Container, Mix, document, load, start};
+use crate::cache::replication::call;
 use crate::control::control_plane::token;
 
 /// A job with its own limit, so that its tasks may take most of a small node.
@@ -16,8 +17,10 @@ const CHURN: &str = "churn";
 /// The tasks of one request, which has half a mebibyte.
 const TASKS_PER_REQUEST: u64 = 32;
 const BODY_BYTES: usize = 16 << 10;
-/// Memory that a full node frees to admit a few requests.
-const SPARE_BYTES: usize = 10 << 20;
+/// Keys that a full node deletes to admit a few requests. A single large one would reserve room for its
+/// copies.
+const SPARE_KEYS: usize = 100;
+const SPARE_VALUE_BYTES: usize = 100_000;
 
 pub(super) fn documents(backend: SocketAddr) -> String {
     let spec =
@@ -146,7 +149,9 @@ fn a_full_member_catches_up_and_follows_more_tasks_than_it_has_room_for() {
         apply_soon(first.node.admin, &documents(backend.addr));
         enqueue(&first, BACKLOG, 30);
         expect_equal(&first, &others);
-        others[0].call(&format!("SET spare {}", "v".repeat(SPARE_BYTES)));
+        for n in 0..SPARE_KEYS {
+            call(&others[0].node, &format!("SET spare{n} {}", "v".repeat(SPARE_VALUE_BYTES)));
+        }
         load(&mix, &others[0]);
 
         let page = format!("http: {{url: 'http://a/', body: {}}}", "x".repeat(60_000));
@@ -167,7 +172,9 @@ fn a_full_member_catches_up_and_follows_more_tasks_than_it_has_room_for() {
         expect_equal(&first, &others);
 
         // Its log must make way for each round.
-        others[0].call("DEL spare");
+        for n in 0..SPARE_KEYS {
+            call(&others[0].node, &format!("DEL spare{n}"));
+        }
         for _ in 0..12 {
             enqueue(&first, CHURN, 1);
             cancel_churn(&first);
