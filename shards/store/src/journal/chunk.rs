@@ -13,7 +13,7 @@ use base::ids::{DbId, SlotId};
 use super::part::{count_strings, take_string};
 use super::record::{CollectionHead, begin, finish};
 use super::{Bytes, LongString, Part, PartLog, Record, put_string};
-use crate::store::types::stream::{StreamId, StreamOp};
+use crate::store::types::stream::{ExportCursor, StreamOp};
 use crate::store::{End, StoredCollection, WrittenPrefix, export_sketch};
 
 /// Progress of writing one collection in chunks.
@@ -26,9 +26,8 @@ pub(crate) enum Progress {
     Scan(u64),
     /// This many leading list elements are written.
     Elements(usize),
-    /// The snapshot has written the stream's consumer groups, and its entries and pending entries
-    /// up to this ID.
-    Stream(StreamId),
+    /// A stream is written up to this item.
+    Stream(ExportCursor),
     /// This prefix of a JSON document is written.
     Json(WrittenPrefix),
     /// These bytes of a string remain. Later ones arrive as changes.
@@ -109,8 +108,9 @@ pub(crate) fn encode_chunk(
             _ => WrittenPrefix::begin(document, out),
         }),
         StoredCollection::Stream(view) => {
-            let cursor = if let Progress::Stream(id) = progress { Some(id) } else { None };
-            let next = view.stream().export(cursor, count, &mut |op| op.encode(out));
+            let cursor =
+                if let Progress::Stream(cursor) = progress { cursor } else { ExportCursor::Start };
+            let next = view.stream().export(&cursor, count, &mut |op| op.encode(out));
             next.map_or(Progress::Done, Progress::Stream)
         }
     };
@@ -168,8 +168,7 @@ pub(crate) fn encode_change(
             let mut log = PartLog { out, db: *db, slot: *slot, key, changes: &mut 0, last: None };
             let mut items = Bytes(items);
             while let Some(op) = StreamOp::decode(&mut items) {
-                // Entries after the cursor arrive in order with a later chunk.
-                if !matches!(op, StreamOp::Append(entry) if entry.id > cursor) {
+                if !cursor.is_before(op) {
                     log.note(Part::StreamChanged, |out| op.encode(out));
                 }
             }

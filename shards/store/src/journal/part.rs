@@ -16,7 +16,7 @@ use super::record::{CollectionHead, begin, finish};
 use super::{Bytes, LONGEST_ELEMENT, Record};
 use crate::pace;
 use crate::store::Document;
-use crate::store::types::stream::StreamOp;
+use crate::store::types::stream::{ExportCursor, StreamOp};
 use crate::store::{
     Bloom, Change, CountMin, End, Expiry, Hash, Key, Kind, List, Refused, Set, SortedSet, Store,
     StoredCollection, Stream, export_sketch,
@@ -274,7 +274,8 @@ pub(super) fn encode_whole(
         StoredCollection::Sketch(_, buffer) => _ = export_sketch(buffer, 0, usize::MAX, &mut add),
         StoredCollection::Json(document) => add(&|out| document.export(out)),
         StoredCollection::Stream(view) => {
-            view.stream().export(None, usize::MAX, &mut |op| add(&|out| op.encode(out)));
+            let start = ExportCursor::Start;
+            view.stream().export(&start, usize::MAX, &mut |op| add(&|out| op.encode(out)));
         }
     }
     finish(out, start);

@@ -61,7 +61,7 @@ fn content(store: &Store) -> Content {
             Some(StoredCollection::Sketch(..)) => unreachable!("the test creates no sketch"),
             Some(StoredCollection::Json(document)) => items.push(text(&document.root().to_text())),
             Some(StoredCollection::Stream(view)) => {
-                view.stream().export(None, usize::MAX, &mut |op| {
+                view.stream().export(&Default::default(), usize::MAX, &mut |op| {
                     let mut bytes = Vec::new();
                     op.encode(&mut bytes);
                     items.push(bytes.escape_ascii().to_string());

@@ -1,6 +1,7 @@
 //! The recent messages of idempotent producers, with which XADD detects a repeated message.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 use super::{StreamId, StreamOp};
 use crate::pace;
@@ -93,11 +94,9 @@ impl Idempotency {
         }
     }
 
-    /// Emits the stream operations that recreate the remembered messages of idempotent producers,
-    /// for a snapshot.
-    pub(super) fn export(&self, emit: &mut dyn FnMut(StreamOp<'_>)) {
-        emit(StreamOp::SetRetention(self.retention));
-        self.by_age.iter().for_each(|(id, key)| emit(StreamOp::Remember(*id, *key)));
+    /// The stream operations that recreate the remembered messages from an entry ID on, oldest first.
+    pub(super) fn export(&self, from: Bound<StreamId>) -> impl Iterator<Item = StreamOp<'_>> {
+        self.by_age.range((from, Bound::Unbounded)).map(|(id, key)| StreamOp::Remember(*id, *key))
     }
 
     pub(super) fn bytes(&self) -> usize {

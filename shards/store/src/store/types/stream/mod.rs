@@ -6,15 +6,16 @@
 #![forbid(unsafe_code)]
 
 mod entries;
+mod export;
 mod group;
 mod id;
 mod idempotency;
 mod op;
 
 use std::collections::BTreeMap;
-use std::ops::Bound::{Excluded, Included, Unbounded};
 
 pub use entries::{Entries, StreamEntry};
+pub(crate) use export::ExportCursor;
 pub use group::{Activity, ConsumerGroup, Delivery, GroupPosition};
 pub use id::StreamId;
 pub(crate) use idempotency::Idempotency;
@@ -166,47 +167,6 @@ impl Stream {
         }
         self.group_bytes += group.bytes();
         applied
-    }
-
-    /// Emits the changes that rebuild the next `count` entries and pending entries after the ID
-    /// `cursor`. Returns the next cursor, or `None` at the end.
-    ///
-    /// The first call, without a cursor, emits all groups and consumers. The last one emits the
-    /// counters.
-    pub(crate) fn export(
-        &self,
-        cursor: Option<StreamId>,
-        count: usize,
-        emit: &mut dyn FnMut(StreamOp<'_>),
-    ) -> Option<StreamId> {
-        for (name, group) in self.groups.iter().filter(|_| cursor.is_none()) {
-            emit(StreamOp::Group(name, GroupOp::SetPosition(group.position)));
-            for (consumer, state) in &group.consumers {
-                emit(StreamOp::Group(name, GroupOp::SetConsumer(consumer, state.activity)));
-            }
-        }
-        if let Some(idempotency) = self.idempotency.as_ref().filter(|_| cursor.is_none()) {
-            idempotency.export(emit);
-        }
-        let after = cursor.unwrap_or(StreamId::MIN);
-        let entries = self.entries.range(after, StreamId::MAX).filter(|entry| entry.id > after);
-        let pending_ends = self.groups.values().filter_map(|group| {
-            group.pending.range((Excluded(after), Unbounded)).nth(count).map(|(id, _)| *id)
-        });
-        let next = pending_ends.chain(entries.clone().nth(count).map(|entry| entry.id)).min();
-        let last = next.unwrap_or(StreamId::MAX);
-        entries
-            .take_while(|entry| entry.id <= last)
-            .for_each(|entry| emit(StreamOp::Append(entry)));
-        for (name, group) in &self.groups {
-            for (id, entry) in group.pending.range((Excluded(after), Included(last))) {
-                emit(StreamOp::Group(name, GroupOp::Assign(*id, &entry.consumer, entry.delivery)));
-            }
-        }
-        if next.is_none() {
-            emit(StreamOp::SetCounters(self.counters));
-        }
-        next
     }
 
     /// Whether a group has not yet read or acknowledged the entry `id`.
