@@ -1,6 +1,7 @@
 //! Splits a memcached client's input into requests, and maps each to the internal command that
 //! executes it.
 
+use base::room;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
@@ -78,17 +79,45 @@ pub(super) enum Continuation {
 #[derive(Debug, Default)]
 pub struct Framer {
     /// Number of input bytes that must still be discarded, because they belong to a value that was
-    /// too large.
+    /// too large, or had no room.
     pub(super) skip: u32,
+    /// The length of the longest value that has had no room, since [`Self::take_refused_bytes`].
+    refused_bytes: u32,
     pub(super) continuation: Continuation,
     has_detected_protocol: bool,
 }
 
 impl Framer {
-    /// Whether the next bytes belong to a value that is too large.
+    /// Whether the next bytes belong to a value that is discarded.
     #[inline]
     pub fn is_skipping(&self) -> bool {
         self.skip > 0
+    }
+
+    /// The length of the longest value that was discarded for lack of room since the last call, or 0.
+    #[inline]
+    pub fn take_refused_bytes(&mut self) -> usize {
+        std::mem::take(&mut self.refused_bytes) as usize
+    }
+
+    /// Whether a value of `len` bytes, of which `received` have arrived, must be discarded. It asks
+    /// for the whole length each time, since the buffer may move, and the store copies the value.
+    #[inline]
+    pub(super) fn refuses_value(
+        &mut self,
+        len: usize,
+        received: usize,
+        settings: &MemcachedSettings,
+    ) -> bool {
+        if len > settings.max_item_bytes as usize {
+            return true;
+        }
+        if received >= len || has_room_to_buffer(len) {
+            return false;
+        }
+
+        self.refused_bytes = self.refused_bytes.max(len as u32);
+        true
     }
 
     /// Frames the next command of `input[*at..]`, and advances `at` past the bytes that it has used.
@@ -145,11 +174,16 @@ impl Framer {
         let is_retrieval = is_authenticated && matches!(rest, [b'g', b'e' | b'a', b't', ..]);
         let max = if is_retrieval { MAX_RETRIEVAL_BYTES } else { MAX_LINE_BYTES };
         let Some(len) = rest.iter().take(max).position(|byte| *byte == b'\n') else {
-            if rest.len() < max {
+            let error: &[u8] = if rest.len() >= max {
+                b"CLIENT_ERROR line too long\r\n"
+            } else if rest.len() > MAX_LINE_BYTES && !has_room_to_buffer(rest.len()) {
+                b"SERVER_ERROR out of memory reading request\r\n"
+            } else {
                 return Frame::Incomplete;
-            }
+            };
+
             *at = input.len();
-            return Frame::owned(Call::Quit, &[b"CLIENT_ERROR line too long\r\n"]);
+            return Frame::owned(Call::Quit, &[error]);
         };
         let line = rest[..len].strip_suffix(b"\r").unwrap_or(&rest[..len]);
         *at += len + 1;
@@ -266,7 +300,7 @@ impl Framer {
     }
 
     /// Frames a memcached storage request whose value of `len` bytes starts at offset `at`. A value
-    /// that is too large is skipped, and the command gets an empty one.
+    /// that is refused is skipped, and the command gets an empty one.
     fn with_value(
         &mut self,
         input: &[u8],
@@ -276,7 +310,7 @@ impl Framer {
         len: usize,
         settings: &MemcachedSettings,
     ) -> Frame {
-        if len > settings.max_item_bytes as usize {
+        if self.refuses_value(len, input.len() - *at, settings) {
             self.skip = len as u32 + 2;
             return keyed(call, input, [line, key, &line[line.len()..]]);
         }
@@ -298,6 +332,12 @@ impl Framer {
         data_block(input, at, start, len)
             .map_or(Frame::Incomplete, |(value, _)| Frame::owned(Call::Auth, &[b"", value]))
     }
+}
+
+/// Whether an incomplete request of `len` bytes may wait for its rest. Short ones may use the reserve,
+/// since any request can arrive in two parts.
+fn has_room_to_buffer(len: usize) -> bool {
+    if len <= MAX_LINE_BYTES { room::with_reserve(|| room::take(len)) } else { room::take(len) }
 }
 
 /// Takes a memcached value and its two-byte line terminator from the input. If they have not fully

@@ -35,9 +35,12 @@ pub(super) fn next(
             b"",
         );
     };
+
+    let value_start = HEADER_BYTES + extras + key;
+    let Some(received) = rest.len().checked_sub(value_start) else { return Frame::Incomplete };
     let is_skipped =
-        op == Op::Unknown || op != Op::Auth && value > settings.max_item_bytes as usize;
-    let len = HEADER_BYTES + extras + key + if is_skipped { 0 } else { value };
+        op == Op::Unknown || op != Op::Auth && framer.refuses_value(value, received, settings);
+    let len = value_start + if is_skipped { 0 } else { value };
     let Some(bytes) = rest.get(..len) else { return Frame::Incomplete };
     *at += len;
     framer.skip = if is_skipped { value as u32 } else { 0 };

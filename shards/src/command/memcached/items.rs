@@ -80,8 +80,8 @@ pub(super) struct Storage {
     /// The CAS token that the item must have.
     pub(super) compare: Option<u64>,
     pub(super) cas: NewCas,
-    /// The value length that the client declared. A value that is too large is discarded before it
-    /// reaches the command.
+    /// The value length that the client declared. A value that is too large, or has no room, is
+    /// discarded before it reaches the command.
     pub(super) len: usize,
 }
 
@@ -207,8 +207,15 @@ impl Context<'_> {
     ) -> Result<u64, Failure> {
         let Storage { mode, flags, expiry, compare, cas, len } = storage;
         self.count(MemcachedStat::Sets);
-        let admitted =
-            if value.len() == len { self.make_room(len) } else { Err(Failure::TooLarge) };
+        let max = self.shard.settings.memcached.max_item_bytes as usize;
+        let admitted = if value.len() == len {
+            self.make_room(len)
+        } else if len > max {
+            Err(Failure::TooLarge)
+        } else {
+            self.shard.stats.refused_client_memory.add(1);
+            Err(Failure::OutOfMemory)
+        };
         if admitted.is_err() && mode == Mode::Set && compare.is_none() {
             // As in memcached, a failed `set` leaves no outdated value behind.
             if self.shard.check_writable().is_ok() && self.peek_item(key).is_some() {
@@ -220,7 +227,6 @@ impl Context<'_> {
         if mode != Mode::Set || compare.is_some() {
             self.check_condition(key, mode, compare)?;
         }
-        let max = self.shard.settings.memcached.max_item_bytes as usize;
         let copies = 1 + self.shard.copies_of_writes();
         match mode.joins().then(|| self.peek_item(key)).flatten() {
             Some(old) if old.value.bytes().len() + len > max => return Err(Failure::NotStored),

@@ -1,5 +1,7 @@
 //! Tests of the framing. The black-box tests compare the responses with those of memcached.
 
+use base::room::{self, Room};
+
 use super::{Frame, Framer};
 use crate::command::Span;
 use crate::ids::ClientId;
@@ -50,4 +52,40 @@ fn requests_are_the_same_however_they_arrive() {
 #[test]
 fn an_endless_line_closes_the_connection() {
     assert_eq!(calls(&[b'x'; 9_000], 9_000), [r"quit CLIENT_ERROR line too long\r\n"]);
+}
+
+fn without_room<T>(work: impl FnOnce() -> T) -> T {
+    let full = || Some(Room { free: 0, unit: 2 << 20, has_mostly_keys: true, kept_for_copies: 0 });
+
+    room::with_source(full, work)
+}
+
+#[test]
+fn an_incomplete_value_without_room_is_skipped() {
+    let input = b"set k 0 0 4\r\nlong\r\nget k\r\n";
+
+    assert_eq!(without_room(|| calls(input, 14)), ["store set k 0 0 4|k|", "get |k|"]);
+    assert_eq!(without_room(|| calls(input, 19)), ["store set k 0 0 4|k|long", "get |k|"]);
+}
+
+#[test]
+fn an_incomplete_binary_value_without_room_is_skipped() {
+    let header = [[0x80, 1, 0, 1], [8, 0, 0, 0], 13u32.to_be_bytes(), [0; 4], [0; 4], [0; 4]];
+    let set = [header.as_flattened(), &[0; 8], b"klong"].concat();
+    let input = set.repeat(2);
+
+    let calls = without_room(|| calls(&input, set.len() + 34));
+    assert!(calls[0].ends_with("|k|long") && calls[1].ends_with("|k|"), "{calls:?}");
+    assert_eq!(calls.len(), 2);
+}
+
+#[test]
+fn a_long_retrieval_without_room_closes_the_connection() {
+    let input = [&b"get"[..], &b" key".repeat(5_000)].concat();
+
+    assert_eq!(calls(&input, input.len()), [""; 0]);
+    assert_eq!(
+        without_room(|| calls(&input, input.len())),
+        [r"quit SERVER_ERROR out of memory reading request\r\n"]
+    );
 }

@@ -40,6 +40,10 @@ impl RequestParser<'_> {
                 }
             }
         }
+
+        let refused_bytes = conn.input.memcached.take_refused_bytes();
+        self.batch.refused_bytes = self.batch.refused_bytes.max(refused_bytes);
+
         conn.reply.protocol = conn.session.protocol;
         conn.input.parser.skip_to(conn.consumed);
         parsed
