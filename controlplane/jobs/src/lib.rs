@@ -107,7 +107,7 @@ pub use unknown_fields::{UnknownField, check_fields};
 pub use usage::{DiskUsage, JobRefusals, JobUsage};
 pub use worker::{
     LAUNCH, OwnListeners, Preparation, REAP, SharedFate, Trusted, become_command,
-    find_container_engine, memory_groups, memory_limit, reap, refused_user,
+    find_container_engine, memory_groups, memory_limit, reap, refused_user, room_for_responses,
 };
 
 /// A hash map with a fast hasher, for tables that are read several times per job run. The default

@@ -21,7 +21,7 @@ pub(super) const LIGHT_POLL_WAIT: Duration = Duration::from_secs(20);
 const MAX_ORDERS_PER_POLL: usize = 1_000;
 /// Soft size limit of the response to a worker's poll. The instruction that exceeds it is the last
 /// one included.
-const MAX_BYTES_PER_POLL: usize = 4 << 20;
+const MAX_BYTES_PER_POLL: usize = 512 << 10;
 /// Maximum number of unacknowledged instructions for a `corelane worker` process. Beyond it, the
 /// worker's session is closed.
 const MAX_LIGHT_BACKLOG: usize = 250_000;

@@ -258,16 +258,7 @@ pub(super) enum Order {
 impl Order {
     /// The size of the instruction's strings in bytes, for limiting the size of poll responses.
     pub(super) fn size(&self) -> usize {
-        let Self::Start(assignment) = self else { return 0 };
-        let action = match &assignment.action {
-            Action::Command(command) => {
-                let words = command.argv.iter().chain(&command.args);
-                words.map(String::len).sum::<usize>() + size_of_pairs(&command.env)
-            }
-            Action::Http(http) => http.body.len() + size_of_pairs(&http.headers),
-        };
-        let texts = assignment.step.inputs.iter().chain(assignment.task_body());
-        action + assignment.secrets.size() + texts.map(|text| text.len()).sum::<usize>()
+        if let Self::Start(assignment) = self { assignment.size() } else { 0 }
     }
 }
 
@@ -310,6 +301,20 @@ pub(super) struct Assignment {
 }
 
 impl Assignment {
+    /// The size of the assignment's strings in bytes.
+    pub(super) fn size(&self) -> usize {
+        let action = match &self.action {
+            Action::Command(command) => {
+                let words = command.argv.iter().chain(&command.args);
+                words.map(String::len).sum::<usize>() + size_of_pairs(&command.env)
+            }
+            Action::Http(http) => http.body.len() + size_of_pairs(&http.headers),
+        };
+
+        let texts = self.step.inputs.iter().chain(self.task_body());
+        action + self.secrets.size() + texts.map(|text| text.len()).sum::<usize>()
+    }
+
     pub(super) fn task_body(&self) -> Option<&Arc<str>> {
         self.task.as_ref()?.body.as_ref()
     }

@@ -230,11 +230,13 @@ pub(crate) struct Stream {
     inner: Box<dyn Transport>,
     /// Set whenever bytes arrive.
     pub(crate) has_received: Arc<AtomicBool>,
+    /// The most bytes that one read returns.
+    pub(crate) max_read_bytes: usize,
 }
 
 impl Stream {
     fn new(inner: impl Transport + 'static) -> Self {
-        Self { inner: Box::new(inner), has_received: Arc::default() }
+        Self { inner: Box::new(inner), has_received: Arc::default(), max_read_bytes: usize::MAX }
     }
 }
 
@@ -245,7 +247,17 @@ impl AsyncRead for Stream {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        let result = ready!(Pin::new(&mut self.inner).poll_read(cx, buffer));
+        let result = if buffer.remaining() > self.max_read_bytes {
+            let mut front = ReadBuf::new(buffer.initialize_unfilled_to(self.max_read_bytes));
+            let result = ready!(Pin::new(&mut self.inner).poll_read(cx, &mut front));
+
+            let len = front.filled().len();
+            buffer.advance(len);
+            result
+        } else {
+            ready!(Pin::new(&mut self.inner).poll_read(cx, buffer))
+        };
+
         if buffer.filled().len() > before {
             self.has_received.store(true, Ordering::Relaxed);
         }

@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 use super::account::Account;
 use super::command::{CommandAttempt, StartError};
 use super::mask::Masker;
+use super::memory_share::{self, Allowance};
 use super::output::{Output, OutputFile};
 use super::step_outputs::{OutputsFile, StepOutputs};
 use super::volumes::create_workspace_volumes;
@@ -19,8 +20,34 @@ use crate::state::Ending;
 
 /// Runs an attempt until it ends, or until the sender of `stopped` is dropped. With `may_decline`,
 /// the attempt is left to other workers if the disk stalls before it starts.
-pub(super) async fn run(
+pub(super) fn run(
     assignment: Assignment,
+    context: Arc<Context>,
+    may_decline: bool,
+    mut stopped: oneshot::Receiver<()>,
+) -> impl Future<Output = AttemptResult> {
+    // It counts as waiting before the worker polls for further ones.
+    let mut allowance = matches!(assignment.action, Action::Http(_))
+        .then(|| memory_share::REQUESTS.enter(assignment.job.clone(), assignment.size()));
+
+    async move {
+        if let Some(allowance) = &mut allowance {
+            tokio::select! {
+                biased;
+                _ = &mut stopped => return AttemptResult::new(assignment.token, Ending::Cancelled, ""),
+                () = allowance.start() => {}
+            }
+        }
+
+        // Boxed, so that an attempt takes little memory while it waits.
+        Box::pin(run_admitted(assignment, allowance, context, may_decline, stopped)).await
+    }
+}
+
+/// Like [`run`], once a request has its `allowance`. A command has none.
+async fn run_admitted(
+    assignment: Assignment,
+    mut allowance: Option<Allowance>,
     context: Arc<Context>,
     may_decline: bool,
     mut stopped: oneshot::Receiver<()>,
@@ -80,7 +107,8 @@ pub(super) async fn run(
             run_command(&assignment, command, &context, stopped, &mut output, &masker).await
         }
         (Action::Http(spec), _) => {
-            request::run(&assignment, spec, &context, stopped, &mut output).await
+            let allowance = allowance.as_mut().expect("each request has an allowance");
+            request::run(&assignment, spec, &context, stopped, &mut output, allowance).await
         }
     };
     result.detail = masker.mask(&result.detail);

@@ -7,6 +7,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use base::room;
 use net::http_client::is_shortage;
 
 use super::disk::Disk;
@@ -166,7 +167,7 @@ impl OutputFile {
     }
 }
 
-/// The output of an attempt. Masks Secrets, bounds the size, and never waits for the disk.
+/// The output of an attempt. Masks Secrets and bounds the size. A write never waits for the disk.
 #[derive(Debug)]
 pub(super) struct Output {
     disk: Arc<Disk>,
@@ -192,6 +193,13 @@ impl Output {
     pub(super) fn write(&mut self, bytes: &[u8]) {
         let masked = self.masker.push(bytes);
         self.append(&masked);
+    }
+
+    /// Waits for the disk while the node's room is short, so that no further output queues up.
+    pub(super) async fn wait_for_room(&self) {
+        if room::is_short() {
+            let _ = self.disk.submit(|| ()).await;
+        }
     }
 
     /// Lets readers see the output before the attempt ends.

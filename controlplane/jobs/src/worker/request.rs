@@ -13,6 +13,7 @@ use net::http_pool::{BodyError, Origin, Resend, SendError};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
+use super::memory_share::{Allowance, SHORT_BODY_BYTES};
 use super::output::Output;
 use super::own_listeners::NoListener;
 use super::{Context, shortage};
@@ -43,10 +44,11 @@ pub(super) async fn run(
     context: &Context,
     stopped: oneshot::Receiver<()>,
     output: &mut Output,
+    allowance: &mut Allowance,
 ) -> AttemptResult {
     let limit = assignment.timeout.unwrap_or(HTTP_TIMEOUT);
     tokio::select! {
-        result = exchange_within(limit, assignment, http, context, output) => result,
+        result = exchange_within(limit, assignment, http, context, output, allowance) => result,
         _ = stopped => AttemptResult::new(assignment.token, Ending::Cancelled, ""),
     }
 }
@@ -58,10 +60,11 @@ async fn exchange_within(
     http: &HttpSpec,
     context: &Context,
     output: &mut Output,
+    allowance: &mut Allowance,
 ) -> AttemptResult {
     let failure = |ending, detail: String| AttemptResult::new(assignment.token, ending, detail);
     loop {
-        match timeout(limit, exchange(assignment, http, context, output)).await {
+        match timeout(limit, exchange(assignment, http, context, output, allowance)).await {
             Ok(Ok(result)) => return result,
             Ok(Err(RequestError::Send { cause: HttpError::Exhausted(error), .. })) => {
                 shortage::wait(&error).await;
@@ -82,6 +85,7 @@ async fn exchange(
     http: &HttpSpec,
     context: &Context,
     output: &mut Output,
+    allowance: &mut Allowance,
 ) -> Result<AttemptResult, RequestError> {
     let origin = origin(http, context)?;
     let server = |peer: Option<SocketAddr>| {
@@ -120,12 +124,19 @@ async fn exchange(
     let incomplete = |cause| RequestError::Body { server: server(peer), cause };
     let mut publish = pin!(sleep(PUBLISH_DELAY));
     let mut is_published = false;
+    let mut body_bytes = 0;
     loop {
         tokio::select! {
-            chunk = response.chunk() => match chunk.map_err(incomplete)? {
-                Some(chunk) => output.write(&chunk),
-                None => break,
-            },
+            chunk = response.chunk() => {
+                let Some(chunk) = chunk.map_err(incomplete)? else { break };
+
+                body_bytes += chunk.len();
+                if body_bytes > SHORT_BODY_BYTES {
+                    allowance.extend().await;
+                    output.wait_for_room().await;
+                }
+                output.write(&chunk);
+            }
             () = &mut publish, if !is_published => {
                 output.publish();
                 is_published = true;

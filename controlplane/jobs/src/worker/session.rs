@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Context, Worker};
+use super::{Context, Worker, memory_share};
 use crate::protocol::{AttemptResult, Channel, Heartbeat, Order, Poll, ProtocolError};
 use crate::scheduler::Offer;
 use crate::state::RunId;
@@ -98,6 +98,8 @@ impl<T: Transport> Worker<T> {
             let orders = self.transport.poll(poll).await?;
             self.position.set(Poll { channel, received: poll.received + orders.len() as u64 });
             orders.into_iter().for_each(|order| self.execute(order));
+
+            memory_share::REQUESTS.accepts_more().await;
         }
     }
 

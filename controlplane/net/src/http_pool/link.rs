@@ -25,6 +25,9 @@ const READY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long we wait for a server that has announced to close. The side that closes first holds its
 /// port for a minute (`TIME_WAIT`).
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// hyper doubles its buffer whenever a read fills it, up to 400 KB for each of a thousand connections.
+/// With shorter reads it stays at 16 KiB, unless a response head needs more.
+const MAX_READ_BYTES: usize = (16 << 10) - 1;
 
 type Body = Full<Bytes>;
 
@@ -55,7 +58,8 @@ impl Link {
         let roots = roots.map_err(|reason| failed(HttpError::Authorities(reason)))?;
         let config = roots.map(|roots| Arc::new(tls_builder(roots).with_no_client_auth()));
         let tls = config.zip(origin.tls_name.as_deref());
-        let stream = connection.into_stream(tls).await.map_err(failed)?;
+        let mut stream = connection.into_stream(tls).await.map_err(failed)?;
+        stream.max_read_bytes = MAX_READ_BYTES;
         let has_received = stream.has_received.clone();
 
         let handshake = http1::Builder::new()
