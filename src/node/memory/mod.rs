@@ -199,7 +199,8 @@ impl Watch {
             let longest_name = held.keys.min(LONGEST_ELEMENT.name_bytes() as u64);
             let kept = policy::room_for_copies(longest, key_shards, reading.limit)
                 .max(policy::room_for_removal(longest_name, reading.limit))
-                + policy::room_for_clients(self.clients())
+                + policy::room_for_clients(self.clients(), reading.limit)
+                + jobs::room_for_responses()
                 + self.task_reserve.follow(
                     TASK_MEMORY.needed_for_change(),
                     reading.limit,

@@ -132,14 +132,18 @@ pub(super) fn room_for_removal(longest_name: u64, limit: u64) -> u64 {
     (copies * longest_name).saturating_sub(Room::unit_of(limit))
 }
 
-/// The bytes that keys and caches must leave free for idle clients, which may all become active at once.
-pub(super) fn room_for_clients(clients: u64) -> u64 {
+/// The bytes that keys and caches must leave free of `limit` for idle clients, which may all become active
+/// at once.
+pub(super) fn room_for_clients(clients: u64, limit: u64) -> u64 {
     /// The pages that a short request and its reply take.
     const CLIENT_BYTES: u64 = 8 << 10;
     /// The last units have room for this many anyway.
     const CLIENTS_PER_STEP: u64 = 256;
+    /// Idle workers must not take all room from the writes that would wake them.
+    const MAX_SHARE_DIVISOR: u64 = 8;
 
-    clients / CLIENTS_PER_STEP * CLIENTS_PER_STEP * CLIENT_BYTES
+    let bytes = clients / CLIENTS_PER_STEP * CLIENTS_PER_STEP * CLIENT_BYTES;
+    bytes.min(limit / MAX_SHARE_DIVISOR)
 }
 
 /// The further bytes that keys, caches and new tasks must leave free, so that all tasks can be deleted.
@@ -229,7 +233,9 @@ mod tests {
 
     #[test]
     fn only_many_clients_take_room_from_the_keys() {
-        assert_eq!([255, 256, 3_000].map(|clients| room_for_clients(clients) >> 20), [0, 2, 22]);
+        let kept = |clients| room_for_clients(clients, 256 << 20) >> 20;
+
+        assert_eq!([255, 256, 3_000, 10_000].map(kept), [0, 2, 22, 32]);
     }
 
     #[test]
