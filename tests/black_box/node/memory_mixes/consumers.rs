@@ -253,7 +253,7 @@ impl Consumer {
     }
 }
 
-fn connect(address: SocketAddr) -> io::Result<TcpStream> {
+pub(super) fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     let stream = TcpStream::connect_timeout(&address, TIMEOUT)?;
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
@@ -262,7 +262,7 @@ fn connect(address: SocketAddr) -> io::Result<TcpStream> {
 }
 
 /// Discards the input until it ends with `end`. Returns its last bytes.
-fn read_until(stream: &mut TcpStream, end: &str) -> io::Result<String> {
+pub(super) fn read_until(stream: &mut TcpStream, end: &str) -> io::Result<String> {
     const TAIL_BYTES: usize = 200;
     let mut buffer = [0; 64 << 10];
     let mut tail = Vec::new();

@@ -5,6 +5,7 @@
 //! 1.5 GiB. `MIX_DIR` is the place of the nodes' data.
 
 mod consumers;
+mod crowds;
 mod tasks;
 
 use std::net::SocketAddr;
@@ -28,6 +29,7 @@ use support::{Node, Options, Value, comes_about};
 use crate::cache::replication::{StopOnDrop, try_call};
 use crate::control::control_plane::token;
 use consumers::{CONSUMERS, Consumer, FILLERS};
+use crowds::{CROWDS, Crowd, MEMCACHED_PORT};
 
 const SOON: Duration = Duration::from_secs(120);
 /// The pause between two requests to a node.
@@ -55,6 +57,7 @@ struct Mix {
     has_bookkeeping: bool,
     /// Whether tasks take a quarter of the memory before the load.
     has_backlog: bool,
+    crowd: Option<Crowd>,
 }
 
 impl Mix {
@@ -71,6 +74,7 @@ impl Mix {
             writes_during_resync: rng.chance(30),
             has_bookkeeping: rng.chance(30),
             has_backlog: rng.chance(20),
+            crowd: rng.chance(50).then(|| *rng.pick(&CROWDS)),
         }
     }
 
@@ -108,6 +112,7 @@ impl Container {
             ("--shards", mix.shards.to_string()),
             ("--key-shards", mix.shards.to_string()),
             ("--peer", format!("127.0.0.1:{}", 7901 + number)),
+            ("--memcached", format!("127.0.0.1:{}", MEMCACHED_PORT + number as u16)),
         ];
         let flags = flags.into_iter().chain(join.map(|token| ("--join", token)));
         let options = flags.fold(Options::default(), |it, flag| it.arg(flag.0).arg(flag.1));
@@ -236,7 +241,9 @@ fn documents(backend: SocketAddr) -> String {
     [
         route("pages", "{type: Cache}"),
         route("downloads", ""),
+        route("spooled", "{type: RequestOptions, requestOptions: {spool: {}}}"),
         document("corelane.dev/v1", "ScheduledJob", "mail", &job),
+        crowds::documents(backend),
         tasks::documents(backend),
     ]
     .concat()
@@ -252,6 +259,9 @@ fn load(mix: &Mix, container: &Container) -> u64 {
         let bookkeeping = mix.has_bookkeeping.then_some(Consumer::Bookkeeping);
         for (number, consumer) in mix.consumers.into_iter().chain(bookkeeping).enumerate() {
             scope.spawn(move || consumer.run(target, Rng::new(mix.seed * 8 + number as u64)));
+        }
+        if let Some(crowd) = mix.crowd {
+            scope.spawn(move || crowd.run(target));
         }
 
         let least_free = scope.spawn(move || {
@@ -436,12 +446,40 @@ fn a_full_node_survives_some_mixes_and_restarts() {
             evicts: false,
             consumers,
             has_bookkeeping: false,
+            crowd: None,
             ..Mix::new(seed)
         };
 
         isolated(|| {
             let (mut first, _backend) = start(&mix);
             fill_and_restart(&mix, &mut first);
+            first.call("FLUSHALL");
+            first.call("SET after 1");
+        });
+    }
+}
+
+#[test]
+#[ignore = "all: slow, needs root"]
+fn a_full_node_survives_each_crowd() {
+    use Consumer::*;
+
+    for (seed, crowd) in (3_000_000..).zip(CROWDS) {
+        let mix = Mix {
+            mebibytes: 128,
+            shards: 1,
+            evicts: false,
+            consumers: [SmallKeys, SmallKeys, SmallKeys, Snapshots],
+            has_bookkeeping: false,
+            crowd: Some(crowd),
+            ..Mix::new(seed)
+        };
+
+        isolated(|| {
+            let (mut first, _backend) = start(&mix);
+            println!("{crowd:?}");
+            fill_and_restart(&mix, &mut first);
+            first.call("SAVE");
             first.call("FLUSHALL");
             first.call("SET after 1");
         });

@@ -73,6 +73,7 @@ fn plain_mix(seed: u64) -> Mix {
         evicts: false,
         consumers: [Consumer::SmallKeys; 4],
         has_bookkeeping: false,
+        crowd: None,
         ..Mix::new(seed)
     }
 }
