@@ -184,7 +184,8 @@ mod tests {
     #[test]
     fn large_orders_are_split_over_polls() {
         let (outboxes, worker, channel) = (Outboxes::default(), WorkerId(3), Channel::default());
-        let command = CommandSpec { argv: vec!["x".repeat(3 << 20)], ..CommandSpec::default() };
+        let argv = vec!["x".repeat(MAX_BYTES_PER_POLL / 4 * 3)];
+        let command = CommandSpec { argv, ..CommandSpec::default() };
         let order = serde_json::json!({"begin": {
             "job": "a", "run": 1, "attempt": 1, "token": 1, "scheduled": "2027-01-01T00:00:00Z",
             "action": {"command": command},
