@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use clap::builder::UnknownArgumentValueParser;
 use clap::{Arg, ArgAction, Args, ValueEnum};
 use serde::{Deserialize, Deserializer, Serialize};
-use serde_saphyr::granit_parser::Parser;
+use serde_saphyr::granit_parser::{Parser, Tag};
 
 use crate::arrivals::{SequenceShare, Spread};
 use crate::files::Files;
@@ -441,37 +441,64 @@ fn read(path: &Path) -> Result<LoadOptions, String> {
 /// Parses the YAML of a scenario.
 ///
 /// The defaults of serde-saphyr 3 differ from those of version 2, with which Corelane 0.5.0 read
-/// scenarios. The options and [`rewrite_local_tags`] keep the values and size limit of such files.
+/// scenarios. The options and [`rewrite_tags`] keep the values and size limit of such files.
 pub(crate) fn from_yaml(text: &str) -> Result<LoadOptions, serde_saphyr::Error> {
     let options = serde_saphyr::options! {
         coerce_quoted_scalars: true,
         reject_tagged_field_names: false,
         budget: serde_saphyr::budget! { max_nodes: MAX_YAML_NODES },
     };
-    serde_saphyr::from_str_with_options(&rewrite_local_tags(text), options)
+    serde_saphyr::from_str_with_options(&rewrite_tags(text), options)
 }
 
-/// Turns local tags that name a standard type, such as `!binary`, into standard tags (`!!binary`),
-/// and removes other local tags from scalars. Leaves syntax errors to the deserializer.
-fn rewrite_local_tags(text: &str) -> String {
+/// Replaces the tags that serde-saphyr 2 read differently. Leaves syntax errors to the deserializer.
+///
+/// A local tag that names a standard type, such as `!binary`, becomes that type's tag (`!!binary`).
+/// A scalar is null with `!!null` whatever its text, is quoted with `!`, and loses any other tag.
+fn rewrite_tags(text: &str) -> String {
     let mut rewritten = String::new();
     let mut copied = 0;
 
     for (event, span) in Parser::new_from_str(text).map_while(Result::ok) {
-        let Some(tag) = event.tag().filter(|tag| tag.handle() == "!") else { continue };
+        let Some(tag) = event.tag() else { continue };
         let Some(range) = span.tag_span().and_then(|span| span.byte_range()) else { continue };
 
-        if STANDARD_TYPES.contains(&tag.suffix()) {
-            rewritten.extend([&text[copied..range.start], "!!", tag.suffix()]);
-            copied = range.end;
-        } else if event.scalar().is_some() {
-            rewritten.push_str(&text[copied..range.start]);
+        let after_tag = &text[range.end..];
+        let replace_scalar = |value: &str| {
+            let anchor = after_tag.split_whitespace().next().filter(|it| it.starts_with('&'));
+            let end = span.byte_range().map_or(range.end, |scalar| scalar.end);
+            let anchor = anchor.map(|anchor| format!("{anchor} ")).unwrap_or_default();
+
+            (anchor + value, text[..end].trim_end().len())
+        };
+
+        let is_non_specific = &text[range.clone()] == "!";
+        let (replacement, end) = match (standard_type(tag), event.scalar()) {
+            (Some("null"), Some((value, _))) if !value.is_empty() => replace_scalar("~"),
+            (Some(name), _) => (format!("!!{name}"), range.end),
+            (None, None) => continue,
+            (None, Some(("", _))) if is_non_specific => continue,
+            (None, Some((value, _))) if is_non_specific => {
+                replace_scalar(&serde_json::Value::from(value).to_string())
+            }
             // The following spaces go too, so that a tagged key keeps its indentation.
-            copied = text.len() - text[range.end..].trim_start_matches([' ', '\t']).len();
-        }
+            (None, Some(_)) => {
+                (String::new(), text.len() - after_tag.trim_start_matches([' ', '\t']).len())
+            }
+        };
+
+        rewritten.extend([&text[copied..range.start], &replacement]);
+        copied = end;
     }
 
     rewritten + &text[copied..]
+}
+
+/// The standard type that a local or standard tag names.
+fn standard_type(tag: &Tag) -> Option<&'static str> {
+    let name = ["!", "tag:yaml.org,2002:"].iter().find_map(|it| tag.suffix_in_namespace(it))?;
+
+    STANDARD_TYPES.into_iter().find(|standard| *standard == name)
 }
 
 /// Decodes a text file: UTF-8 with or without a byte order mark, or UTF-16 with one.
@@ -521,7 +548,11 @@ mod tests {
             ("!!x rate: 5", "rate: 5"),
             ("path: [/ü]\nbody: !binary aGk=", "path: [/ü]\nbody: hi"),
             ("body: !str null", "body: 'null'"),
+            ("! body: ! null\nfill: true", "body: 'null'\nfill: true"),
             ("!x rate: !override ~\nfill: !x 'true'", "fill: true"),
+            ("rate: !!null text\nbody: !null &a 'x'\nmix: *a\nfill: true", "fill: true"),
+            ("body: !!null |\n  two\n  lines\nfill: true", "fill: true"),
+            ("{fill: ! true, cluster: !!x 'true', rate: !!x ~}", "{fill: true, cluster: true}"),
         ] {
             assert_eq!(values(old), values(plain), "{old}");
         }
