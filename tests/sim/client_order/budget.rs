@@ -343,6 +343,72 @@ fn pops_wait_for_a_consumer_that_reads_late() {
     }
 }
 
+/// Fills `queue` with elements of 10 KB.
+fn fill_queue(scene: &mut Scene<'_>, admin: &Peer, elements: usize) {
+    scene.pipeline(admin, &vec![format!("RPUSH queue {}", "v".repeat(10_000)); elements]);
+}
+
+#[test]
+fn unread_pops_within_the_budget_all_run() {
+    const ELEMENTS: usize = BUDGET_BYTES * 9 / 10 / 10_000;
+
+    with_each_placement(0..1, |scene| {
+        let [admin, consumer, _] = scene.connect_to_each_shard();
+        fill_queue(scene, &admin, ELEMENTS);
+        limit_clients(scene, &admin);
+
+        scene.send(&consumer, &["LPOP queue"; ELEMENTS]);
+        pause(scene, 1_000);
+
+        assert_eq!(scene.call(&admin, "LLEN queue"), ":0", "{}", scene.label);
+        assert_eq!(scene.receive(&consumer, ELEMENTS).len(), ELEMENTS);
+    });
+}
+
+#[test]
+fn unread_pops_of_an_exempt_client_run_beyond_the_budget() {
+    const ELEMENTS: usize = 2 * BUDGET_BYTES / 10_000;
+
+    with_placement(Placement::OneShard, 0..1, |scene| {
+        let [admin, exempt, _] = scene.connect_to_each_shard();
+        fill_queue(scene, &admin, ELEMENTS);
+        limit_clients(scene, &exempt);
+
+        scene.send(&exempt, &["LPOP queue"; ELEMENTS]);
+        pause(scene, 1_000);
+
+        assert_eq!(scene.call(&admin, "LLEN queue"), ":0");
+    });
+}
+
+#[test]
+fn unread_pops_continue_once_a_shortage_has_ended() {
+    const ELEMENTS: usize = BUDGET_BYTES * 9 / 10 / 10_000;
+
+    with_placement(Placement::OneShard, 0..1, |scene| {
+        let [admin, consumer, _] = scene.connect_to_each_shard();
+        fill_queue(scene, &admin, ELEMENTS);
+        limit_clients(scene, &admin);
+
+        scene.send(&consumer, &["LPOP queue"; ELEMENTS]);
+        with_source(short_room, || pause(scene, 1_000));
+        assert_ne!(scene.call(&admin, "LLEN queue"), ":0");
+
+        pause(scene, 1_000);
+        assert_eq!(scene.call(&admin, "LLEN queue"), ":0");
+    });
+}
+
+/// A node that still takes writes, but on which unread pops wait from half of a shard's share.
+fn short_room() -> Option<Room> {
+    Some(Room { free: 12 << 20, unit: 2 << 20, has_mostly_keys: true, kept_for_copies: 0 })
+}
+
+/// Runs `test` on one key shard of a node with [`short_room`].
+fn with_short_room(test: impl Fn(&mut Scene<'_>)) {
+    with_placement(Placement::OneShard, 0..1, |scene| with_source(short_room, || test(scene)));
+}
+
 #[test]
 fn reads_behind_a_pop_do_not_get_its_client_closed() {
     with_placement(Placement::OneShard, 0..1, |scene| {
@@ -385,7 +451,7 @@ fn consumers_that_together_exceed_the_budget_have_five_seconds_to_read() {
 fn a_long_pipeline_of_writes_behind_a_pop_runs_before_its_client_reads() {
     const WRITES: usize = 100;
 
-    with_placement(Placement::OneShard, 0..1, |scene| {
+    with_short_room(|scene| {
         let [admin, client, _] = scene.connect_to_each_shard();
         scene.call(&admin, &format!("RPUSH queue {}", "v".repeat(BUDGET_BYTES * 5 / 8)));
         limit_clients(scene, &admin);
@@ -407,7 +473,7 @@ fn a_long_pipeline_of_pops_waits_for_its_reader() {
     const ELEMENTS: usize = 60;
     const POPS: usize = 3_200;
 
-    with_placement(Placement::OneShard, 0..1, |scene| {
+    with_short_room(|scene| {
         let [admin, consumer, _] = scene.connect_to_each_shard();
         scene.pipeline(&admin, &vec![format!("RPUSH queue {}", "v".repeat(10_000)); ELEMENTS]);
         limit_clients(scene, &admin);
@@ -428,7 +494,7 @@ fn writes_behind_a_pop_run_if_their_input_has_no_room_to_wait() {
     let no_room =
         || Some(Room { free: 0, unit: 2 << 20, has_mostly_keys: true, kept_for_copies: 0 });
 
-    with_placement(Placement::OneShard, 0..1, |scene| {
+    with_short_room(|scene| {
         let [admin, client, _] = scene.connect_to_each_shard();
         scene.call(&admin, &format!("RPUSH queue {}", "v".repeat(BUDGET_BYTES * 5 / 8)));
         scene.call(&admin, "SET marker v");
@@ -447,7 +513,7 @@ fn writes_behind_a_pop_run_if_their_input_has_no_room_to_wait() {
 }
 
 #[test]
-fn set_with_get_waits_from_half_of_the_budget() {
+fn set_with_get_waits_at_the_budget() {
     const KEYS: usize = 50;
 
     with_placement(Placement::OneShard, 0..1, |scene| {

@@ -24,9 +24,11 @@ use crate::shard::Context;
 
 /// Size of a client's unsent replies above which the Redis proxy stops running its commands.
 const MAX_OUTPUT_BYTES: usize = 8 << 20;
-/// Like [`MAX_OUTPUT_BYTES`], for a client that awaits a pop while memory is tight. Closing it would lose
+/// Like [`MAX_OUTPUT_BYTES`], for a client that awaits a pop while memory is short. Closing it would lose
 /// the popped data.
 const MAX_POPPED_OUTPUT_BYTES: usize = 64 << 10;
+/// Interval at which a client that must read first is tried again. No event reports the end of a shortage.
+const SHORTAGE_CHECK_INTERVAL: Nanos = millis(200);
 /// Size of a client's buffered requests above which the Redis proxy pauses reading from it.
 const MAX_INPUT_BYTES: usize = 256 << 10;
 /// The input buffer limit, instead of `MAX_INPUT_BYTES`, for a client that is in a blocking command
@@ -141,12 +143,13 @@ impl Client {
 
     /// Whether the client's commands wait until it has read some replies.
     #[inline]
-    fn must_read_first(&self, budget: &ClientBudget) -> bool {
+    fn must_read_first<D: Driver>(&self, cx: &Context<'_, D>, budget: &ClientBudget) -> bool {
         // A client with more input may be sending its whole pipeline before it reads.
         let waits_early = || {
             self.round.awaits_pop
                 && self.input.len() <= MAX_INPUT_BYTES
-                && (budget.is_tight() || room::is_short())
+                && (room::is_short()
+                    || budget.is_tight() && budget.is_at_setting(self.key, cx.shard, cx.node))
         };
 
         let output = self.output.len();
@@ -183,12 +186,13 @@ impl Client {
             let is_drained = self.drain.has_stopped_commands();
             return Err(if is_drained { CloseReason::Drained } else { CloseReason::Finished });
         }
-        let deadlines = [self.retry_at, self.stall.map(|(at, _)| at)];
-        Ok(match deadlines.into_iter().flatten().min() {
-            _ if has_more && !self.must_read_first(budget) => NextWake::Turn,
-            Some(at) => NextWake::At(at),
-            None => NextWake::Event,
-        })
+        if has_more && !self.must_read_first(cx, budget) {
+            return Ok(NextWake::Turn);
+        }
+
+        let shortage_check = has_more.then(|| cx.now.mono.after(SHORTAGE_CHECK_INTERVAL));
+        let deadlines = [self.retry_at, self.stall.map(|(at, _)| at), shortage_check];
+        Ok(deadlines.into_iter().flatten().min().map_or(NextWake::Event, NextWake::At))
     }
 
     /// Replies to the client's completed commands and forwards the next ones, until it has to wait.
@@ -223,7 +227,7 @@ impl Client {
             if self.retry_at.is_some() || self.round.is_empty() && self.session.is_closing {
                 return Ok(false);
             }
-            if self.must_read_first(budget) {
+            if self.must_read_first(cx, budget) {
                 return Ok(true);
             }
             if !self.round.is_empty() {

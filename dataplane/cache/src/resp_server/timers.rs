@@ -92,6 +92,12 @@ impl RespServer {
         if !conn.over_output_limit {
             return;
         }
+        // The shortage may have ended, for example because a larger client was closed.
+        if conn.pops.waits_for_reader
+            && !self.client_budget.must_read_first(conn, cx.shard, cx.node)
+        {
+            return self.caught_up(cx, key);
+        }
         // A subscriber's output grows whether or not it reads, so progress does not excuse it.
         let moved = conn.send.look(cx.driver, key, cx.now.mono);
         let is_overdue = moved.max(conn.stall.last_progress).after(span) <= cx.now.mono;

@@ -119,7 +119,7 @@ impl RespServer {
         match self.conns.peek(key).filter(|conn| conn.has_long_replies()) {
             Some(conn) => {
                 self.client_budget.update(conn);
-                if self.client_budget.must_read_first(conn) {
+                if self.client_budget.may_wait_for_reader(conn) {
                     // Only a routed request can wait.
                     self.cross.get_or_insert_with(|| CrossShard::new(cx.shard.id, cx.now));
                 }

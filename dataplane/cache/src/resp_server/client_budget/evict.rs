@@ -96,8 +96,9 @@ impl RespServer {
     /// Whether the clients exceed `maxmemory-clients`. Otherwise only the node's memory is short.
     fn exceeds_client_setting<D: Driver>(&self, cx: &Context<'_, D>) -> bool {
         let budget = &self.client_budget;
+        let others = OtherShards::read(cx);
 
-        budget.exceeds_setting(budget.usage(OtherShards::read(cx)))
+        budget.exceeds_setting(budget.usage(others), others)
     }
 
     /// Counts the `candidates` without their watches, subscriptions, names and awaited keys, which have

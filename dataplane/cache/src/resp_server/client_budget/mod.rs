@@ -268,22 +268,23 @@ impl ClientBudget {
     /// Whether the node is above its budget, and this shard has a client that it could close.
     fn is_exceeded(&self, others: OtherShards) -> bool {
         let candidate = self.candidate();
-        let is_too_large = self.configured > 0 && candidate > self.configured;
+        let is_too_large = self.exceeds_setting(candidate, others);
         let usage = self.usage(others);
 
         // The node's ceiling is only as fresh as its latest sample.
         let lacks_room = || room::current().is_none_or(|room| room.above(Need::Buffer) < 0);
-        let is_above_limit = usage > self.limit && (self.exceeds_setting(usage) || lacks_room());
+        let exceeds_ceiling =
+            || self.limit != self.configured && usage > self.limit && lacks_room();
 
-        candidate > 0 && (is_too_large || is_above_limit)
+        candidate > 0 && (is_too_large || self.exceeds_setting(usage, others) || exceeds_ceiling())
     }
 
-    fn exceeds_setting(&self, usage: usize) -> bool {
-        self.configured > 0 && usage > self.configured
+    fn exceeds_setting(&self, bytes: usize, others: OtherShards) -> bool {
+        self.configured > 0 && bytes > self.configured + self.pop_allowance(others)
     }
 
     fn is_far_exceeded(&self, others: OtherShards) -> bool {
-        self.usage(others) > self.limit + self.limit / GROWTH_DIVISOR
+        self.usage(others) > self.limit + self.pop_allowance(others) + self.limit / GROWTH_DIVISOR
     }
 
     /// Whether closing this shard's largest client is the next remedy.

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use driver::Driver;
+use shards::ids::ShardId;
 use store::stats::Counter;
 
 use super::ClientBudget;
@@ -17,6 +18,7 @@ pub(crate) struct PublishedUsage {
     total: Counter,
     referenced: Counter,
     unstored: Counter,
+    popped: Counter,
     /// Upper bound of the largest client that the shard would close; 0 if it would close none.
     candidate: Counter,
 }
@@ -38,6 +40,7 @@ impl ClientBudget {
         usage.total.set(self.total as u64);
         usage.referenced.set(self.referenced as u64);
         usage.unstored.set(self.unstored as u64);
+        usage.popped.set(self.popped as u64);
         usage.candidate.set(self.candidate() as u64);
     }
 }
@@ -48,14 +51,19 @@ pub(super) struct OtherShards {
     pub(super) total: usize,
     pub(super) referenced: usize,
     pub(super) unstored: usize,
+    pub(super) popped: usize,
     pub(super) candidate: usize,
 }
 
 impl OtherShards {
     pub(super) fn read<D: Driver>(cx: &Context<'_, D>) -> Self {
-        let own = usize::from(cx.shard.id.0);
+        Self::except(cx.shard.id, cx.node)
+    }
 
-        Self::sum(cx.node[..own].iter().chain(&cx.node[own + 1..]))
+    pub(super) fn except(own: ShardId, node: &[Arc<CacheHandle>]) -> Self {
+        let own = usize::from(own.0);
+
+        Self::sum(node[..own].iter().chain(&node[own + 1..]))
     }
 
     fn sum<'a>(shards: impl Iterator<Item = &'a Arc<CacheHandle>>) -> Self {
@@ -66,6 +74,7 @@ impl OtherShards {
             others.total += usage.total.get() as usize;
             others.referenced += usage.referenced.get() as usize;
             others.unstored += usage.unstored.get() as usize;
+            others.popped += usage.popped.get() as usize;
             others.candidate = others.candidate.max(usage.candidate.get() as usize);
         }
 

@@ -1,25 +1,28 @@
 //! Keeps the budget from closing a client whose unread replies are the only copy of their data.
 //!
 //! A *pop* is a command that may remove the data that it returns (`CommandSpec::is_pop`). A client
-//! *awaits a pop* from the batch that has one until it has got all its replies. Such a client waits for its
-//! own reading from half of the budget, so that it does not exceed the budget alone. If many do, further
-//! pops wait, and their clients get [`POP_READ_TIME`] before they are closed.
+//! *awaits a pop* from the batch that has one until it has got all its replies. Where another client would
+//! be closed for the budget, it waits for its own reading, and popped data may exceed the budget by half.
+//! Beyond that, further pops wait, and their clients get [`POP_READ_TIME`] before they are closed.
 
 #![forbid(unsafe_code)]
 
-use driver::Driver;
+use std::sync::Arc;
+
+use driver::{ConnKey, Driver};
 use replication::millis;
-use shards::command::Group;
+use shards::command::{Group, Shard};
 use shards::room;
 use shards::time::Nanos;
 
+use super::node_usage::OtherShards;
 use super::{ClientBudget, LONG_REPLY_BYTES, MIN_EVICTED_BYTES};
 use crate::resp_server::RespServer;
 use crate::resp_server::budget_hold::Hold;
 use crate::resp_server::conn::Conn;
 use crate::resp_server::cross_shard::route::Request;
 use crate::resp_server::execute::batch::{Batch, BatchEntry, Source};
-use crate::shard::Context;
+use crate::shard::{CacheHandle, Context};
 
 /// How long clients may take to read popped data while the node is above the budget.
 pub(super) const POP_READ_TIME: Nanos = millis(5_000);
@@ -94,14 +97,51 @@ impl ClientBudget {
         self.update(conn);
     }
 
-    /// Whether the commands of a client wait until it has read its replies, because it awaits a pop.
+    /// Whether a client has unread pops near the budget, and so may have to
+    /// [read first](Self::must_read_first).
     #[inline]
-    pub(in crate::resp_server) fn must_read_first(&self, conn: &Conn) -> bool {
+    pub(in crate::resp_server) fn may_wait_for_reader(&self, conn: &Conn) -> bool {
         conn.is_consumer()
             && self.is_tight()
             && conn.pending_output() >= LONG_REPLY_BYTES
             && conn.pops.exemption != BackpressureExemption::All
             && !conn.session.is_listening()
+    }
+
+    /// Whether the commands of a client wait until it has read its replies, because it awaits a pop.
+    ///
+    /// A client may depend on its commands' effects before it reads, so it waits only if its unread replies
+    /// could get it closed.
+    #[inline]
+    pub(in crate::resp_server) fn must_read_first(
+        &self,
+        conn: &Conn,
+        shard: &Shard,
+        node: &[Arc<CacheHandle>],
+    ) -> bool {
+        self.may_wait_for_reader(conn)
+            && (room::is_short() || self.is_at_setting(conn.key, shard, node))
+    }
+
+    /// Whether the client `key` is evictable, and exceeds `maxmemory-clients` alone or with the others.
+    #[cold]
+    pub(crate) fn is_at_setting(
+        &self,
+        key: ConnKey,
+        shard: &Shard,
+        node: &[Arc<CacheHandle>],
+    ) -> bool {
+        let configured = shard.settings.client_memory_limit() as usize;
+        let charge = self.charge_of(key);
+        let usage = self.usage(OtherShards::except(shard.id, node));
+
+        configured > 0 && charge.is_evictable && usage.max(charge.bytes) > configured
+    }
+
+    /// The bytes by which the node's clients may exceed `maxmemory-clients`, because they are popped data.
+    /// A waiting consumer thus leaves memory for the other clients, and is not closed.
+    pub(super) fn pop_allowance(&self, others: OtherShards) -> usize {
+        (self.popped + others.popped).min(self.configured / 2)
     }
 
     /// Widens the exemption of a client that waits for its reader, but reads nothing and has sent more.

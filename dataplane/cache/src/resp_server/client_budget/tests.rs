@@ -10,7 +10,8 @@ use super::*;
 use crate::resp_server::budget_hold::held_from;
 use crate::shard::CacheHandle;
 
-const ALONE: OtherShards = OtherShards { total: 0, referenced: 0, unstored: 0, candidate: 0 };
+const ALONE: OtherShards =
+    OtherShards { total: 0, referenced: 0, unstored: 0, popped: 0, candidate: 0 };
 
 fn key(index: u32) -> ConnKey {
     ConnKey { index, generation: 0 }
@@ -135,6 +136,27 @@ fn an_excess_of_popped_data_holds_only_pops_and_gives_time_to_read() {
 }
 
 #[test]
+fn only_popped_data_may_exceed_the_setting_and_only_by_half() {
+    let is_exceeded = |own, popped_elsewhere| {
+        let mut budget = budget(2);
+        budget.charge(key(0), own);
+        budget.is_exceeded(OtherShards {
+            total: popped_elsewhere,
+            popped: popped_elsewhere,
+            ..ALONE
+        })
+    };
+    let consumer = |bytes| Charge { has_popped_data: true, ..evictable(bytes) };
+
+    assert!(!is_exceeded(consumer(1_500), 0));
+    assert!(is_exceeded(consumer(1_501), 0));
+
+    assert!(!is_exceeded(evictable(1_000), 100));
+    assert!(is_exceeded(evictable(1_001), 100));
+    assert!(is_exceeded(evictable(600), 901));
+}
+
+#[test]
 fn a_shared_link_does_not_wait_for_its_pops() {
     let mut budget = budget(1);
     budget.charge(key(1), evictable(3_000));
@@ -147,10 +169,10 @@ fn a_shared_link_does_not_wait_for_its_pops() {
     assert_eq!(held_from(&conn), Hold::All);
 
     conn.reply.bytes = vec![0; LONG_REPLY_BYTES];
-    assert!(!budget.must_read_first(&conn));
+    assert!(!budget.may_wait_for_reader(&conn));
 
     conn.session.link = None;
-    assert!(budget.must_read_first(&conn));
+    assert!(budget.may_wait_for_reader(&conn));
 }
 
 #[test]

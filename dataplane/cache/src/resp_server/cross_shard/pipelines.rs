@@ -302,7 +302,7 @@ impl RespServer {
     pub(in crate::resp_server) fn may_hold(&self, shard: &Shard, conn: &Conn) -> bool {
         self.pause.is_some()
             || self.budget_hold.is_active()
-            || self.client_budget.must_read_first(conn)
+            || self.client_budget.may_wait_for_reader(conn)
             || self.is_rebalancing()
             || shard.replica.is_some()
             || shard.lacks_port_slots(&conn.session)

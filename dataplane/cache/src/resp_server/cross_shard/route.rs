@@ -173,7 +173,7 @@ impl RespServer {
         if conn.postponed {
             return Routed::Queued;
         }
-        if self.client_budget.must_read_first(conn) && !conn.pops.exempts(request) {
+        if self.client_budget.must_read_first(conn, shard, handles) && !conn.pops.exempts(request) {
             // The next flush suspends the client, as above its output limit.
             conn.pops.waits_for_reader = true;
             conn.send.enlist(conn.key, &mut self.dirty);
