@@ -7,7 +7,7 @@ use base::ids::{SLOTS, SlotId};
 use redis::{Cmd, Pipeline, Value};
 
 use super::address::Address;
-use super::server::{Server, SlotRange};
+use super::server::{MEMORY_RETRY_DELAY, MEMORY_TIMEOUT, Server, SlotRange};
 use crate::restore::words::Words;
 
 /// How long a cluster may reject all commands, for example during a failover.
@@ -190,6 +190,35 @@ impl Destination {
             replies.extend(last);
         }
         Ok(replies)
+    }
+
+    /// Runs independent units, and repeats those that are refused for lack of memory, until
+    /// [`MEMORY_TIMEOUT`]. A nearly full node refuses writes until it has freed the buffers of earlier ones.
+    pub(super) fn run_when_room(&mut self, mut units: Vec<Unit>) -> Result<(), String> {
+        let deadline = Instant::now() + MEMORY_TIMEOUT;
+
+        loop {
+            let may_retry = Instant::now() < deadline;
+            units.iter_mut().for_each(|unit| unit.may_lack_memory = may_retry);
+            let replies = self.run(&units)?;
+
+            let mut refused = Vec::new();
+            for (unit, reply) in units.into_iter().zip(replies) {
+                if matches!(reply, Value::ServerError(_)) {
+                    refused.push(unit);
+                } else if lacks_memory(&reply) {
+                    // A part of the transaction has run, which a repeat could duplicate.
+                    let server = unit.slot.map_or(&self.seed, |slot| self.owner(slot));
+                    last_reply(server, &Unit { may_lack_memory: false, ..unit }, vec![reply])?;
+                }
+            }
+            if refused.is_empty() {
+                return Ok(());
+            }
+
+            units = refused;
+            std::thread::sleep(MEMORY_RETRY_DELAY);
+        }
     }
 
     /// Runs the commands of one key as a transaction, which the server may refuse for lack of memory.
@@ -387,4 +416,77 @@ fn lacks_memory(reply: &Value) -> bool {
 /// Whether `reply` means that the command did not run, and can be retried on another node or later.
 fn is_redirection(reply: &Value) -> bool {
     matches!(reply, Value::ServerError(error) if matches!(error.code(), "MOVED" | "CLUSTERDOWN"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{self, Write};
+    use std::net::TcpListener;
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::restore::words::words;
+
+    /// Writes a string, a list in a transaction, and another string to a server that sends `replies`.
+    /// Returns the result, and the names of the commands that the server has received.
+    fn write_three_keys(replies: &[&str]) -> (Result<(), String>, String) {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let no_tls = Arc::new(|| Err(io::ErrorKind::Unsupported.into()));
+        let address = listener.local_addr().unwrap().to_string();
+        let address = Address::parse(&address, None, no_tls).unwrap();
+
+        let serve = || {
+            let (mut stream, _) = listener.accept().unwrap();
+            let mut parser = redis::Parser::new();
+            let mut replies = replies.iter();
+            let mut names = Vec::new();
+
+            while let Ok(request) = parser.parse_value(&mut stream) {
+                let request: Vec<String> = redis::from_redis_value(request).unwrap();
+                let reply = match request[0].as_str() {
+                    "INFO" | "PING" => "+",
+                    name => {
+                        names.push(name.to_owned());
+                        replies.next().unwrap_or(&"-ERR unexpected command")
+                    }
+                };
+                write!(stream, "{reply}\r\n").unwrap();
+            }
+            names.join(" ")
+        };
+
+        let unit = |names: &[&str]| {
+            let commands = names.iter().map(|name| words(&[name.as_bytes(), b"key"]));
+            Unit::atomic(SlotId::new(0), commands.collect())
+        };
+        let units = vec![unit(&["SET"]), unit(&["RPUSH", "PEXPIREAT"]), unit(&["RESTORE"])];
+
+        std::thread::scope(|scope| {
+            let server = scope.spawn(serve);
+            let result = Destination::connect(&address).unwrap().run_when_room(units);
+
+            (result, server.join().unwrap())
+        })
+    }
+
+    #[test]
+    fn only_the_keys_that_lacked_memory_are_written_again() {
+        let first = ["+OK", "+OK", "-OOM full", "+QUEUED", "-EXECABORT discarded", "-OOM full"];
+        let second = ["+OK", "+QUEUED", "+QUEUED", "*2\r\n:1\r\n:1", "+OK"];
+
+        let (result, commands) = write_three_keys(&[&first[..], &second].concat());
+
+        assert_eq!(result, Ok(()));
+        assert_eq!(commands, format!("SET{}", " MULTI RPUSH PEXPIREAT EXEC RESTORE".repeat(2)));
+    }
+
+    #[test]
+    fn a_transaction_that_has_partly_run_is_not_repeated() {
+        let replies = ["+OK", "+OK", "+QUEUED", "+QUEUED", "*2\r\n:1\r\n-OOM full", "+OK"];
+
+        let (result, commands) = write_three_keys(&replies);
+
+        assert!(result.is_err_and(|error| error.ends_with("OOM full (at PEXPIREAT key)")));
+        assert_eq!(commands, "SET MULTI RPUSH PEXPIREAT EXEC RESTORE");
+    }
 }

@@ -16,8 +16,8 @@ use crate::restore::words::{Words, is, words};
 /// Maximum size of the last piece. A node finishes a transaction that it has admitted, so the key also
 /// fits if its source has had a little more room.
 const LAST_PIECE_BYTES: usize = 1 << 20;
-/// Maximum size of a transaction, since a server queues at most 1 GiB.
-const MAX_TRANSACTION_BYTES: usize = 512 << 20;
+/// The most that a server queues in a transaction.
+const MAX_TRANSACTION_BYTES: usize = 1 << 30;
 
 /// Why a large key has not been written.
 #[derive(Debug, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub(super) struct LargeKeyWriter<'a, F> {
     pub(super) key: &'a [u8],
     /// Runs commands as one transaction.
     pub(super) run: F,
-    /// The size of a transaction above which the target might close the connection.
+    /// The size of a transaction above which the target closes the connection.
     pub(super) max_transaction_bytes: usize,
     /// How long the target may refuse a piece, while it frees the buffers of earlier ones.
     pub(super) memory_timeout: Duration,
@@ -159,9 +159,10 @@ fn pieces(key: &[u8], commands: Vec<Words>) -> Vec<Vec<Words>> {
     pieces
 }
 
-/// An estimate of the memory that a server needs to queue `command` in a transaction.
+/// The memory that a node counts for `command` in a transaction, to within a few dozen bytes. It has no
+/// margin, so that a key whose transaction fits appears at once.
 pub(super) fn queued_bytes(command: &Words) -> usize {
-    256 + command.iter().map(|word| word.len() + 16).sum::<usize>()
+    112 + command.iter().map(|word| word.len() + 8).sum::<usize>()
 }
 
 #[cfg(test)]

@@ -46,7 +46,7 @@ pub struct Target {
     on_existing: OnExisting,
     /// The lowest `proto-max-bulk-len` of the target's servers.
     max_argument_bytes: usize,
-    /// The size of a transaction above which the target might close the connection.
+    /// The size of a transaction above which the target closes the connection.
     max_transaction_bytes: usize,
     /// Whether the target can store the memcached metadata of strings.
     has_items: bool,
@@ -78,9 +78,7 @@ impl Target {
         let evicted_before =
             destination.servers().into_iter().map(evicted_keys).collect::<Result<_, _>>()?;
         let limit = lowest_limit(&mut destination, "proto-max-bulk-len")?;
-        // A quarter is left for the other clients, and for the error of the estimate.
         let client_limit = lowest_limit(&mut destination, "maxmemory-clients")?;
-        let max_transaction_bytes = client_limit.map_or(usize::MAX, |bytes| bytes / 4 * 3);
         let mut has_items = true;
         for server in destination.servers() {
             has_items &= server.has_command("CL.SETMETA").unwrap_or(false);
@@ -91,7 +89,7 @@ impl Target {
             has_items,
             allows_restore: None,
             max_argument_bytes: limit.unwrap_or(DEFAULT_MAX_ARGUMENT_BYTES),
-            max_transaction_bytes,
+            max_transaction_bytes: client_limit.unwrap_or(usize::MAX),
             db,
             source_db: None,
             evicted_before,
@@ -149,7 +147,7 @@ impl Target {
                 .arg(&code[..]);
             let mut is_loaded = false;
             for server in self.destination.servers() {
-                match server.query_one(load.clone()) {
+                match server.query_when_room(&load) {
                     Ok(_) => is_loaded = true,
                     Err(reason)
                         if self.on_existing == OnExisting::Skip
@@ -211,7 +209,11 @@ impl Target {
                 }
             }
         }
-        self.written += self.destination.run(&units)?.len() as u64;
+
+        let count = units.len() as u64;
+        self.destination.run_when_room(units)?;
+        self.written += count;
+
         let Some(key) = conflicting_key else { return Ok(()) };
         Err(format!(
             "{} exists in database {}: use --replace to overwrite existing keys, or --skip to \
