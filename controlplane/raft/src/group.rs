@@ -30,7 +30,7 @@ use super::network::{APPEND, Dialer, Raft, SNAPSHOT, install_snapshot, respond};
 use super::reversion::{Floor, lift_floors};
 use super::types::{Command, NodeId, TypeConfig};
 use crate::disk_space::{Message, SpaceCheck, available_bytes};
-use crate::memory_check::{self, EarlyCompaction, Holdings, MemoryCheck, Shortage};
+use crate::memory_check::{self, EarlyCompaction, HeldBytes, MemoryCheck, Shortage};
 use crate::peer::{Body, CallRejection, Caller, Endpoint, Service};
 use crate::snapshot::{self, Content};
 use crate::storage_health::StorageHealth;
@@ -246,7 +246,7 @@ impl Group {
             memory_check::wait_for_room(&self.log).await;
         }
 
-        let mut held = Holdings::default();
+        let mut held = HeldBytes::default();
         match message {
             Message::Heartbeat => {}
             Message::Entries(_) => {

@@ -108,7 +108,7 @@ pub(crate) async fn wait_for_room(log: &LogStore) {
 
 /// What a node already holds of its group, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Holdings {
+pub(crate) struct HeldBytes {
     /// The most that a snapshot replaces.
     pub(crate) replaceable: u64,
     /// The entries that the state has yet to copy.
@@ -132,7 +132,7 @@ impl MemoryCheck {
     pub(crate) fn admit(
         &self,
         message: Message,
-        held: Holdings,
+        held: HeldBytes,
         now: Instant,
     ) -> Result<(), Shortage> {
         let (peak, kept) = match message {
@@ -234,7 +234,7 @@ mod tests {
             Some(Room { free: 8 * MB, unit: 2 * MB, has_mostly_keys: true, kept_for_copies: 0 })
         }
 
-        let held = Holdings { replaceable: 30 * MB, unapplied: MB };
+        let held = HeldBytes { replaceable: 30 * MB, unapplied: MB };
         room::with_source(nearly_full, || check.admit(message, held, now))
     }
 

@@ -43,16 +43,16 @@ impl From<AppendResult<TypeConfig>> for AppendResponse {
     }
 }
 
-/// A request for a vote or a pre-vote.
+/// A request for a vote or a pre-vote, as it is sent.
 #[derive(Debug)]
-pub(crate) struct Candidacy {
+pub(crate) struct WireVoteRequest {
     pub(crate) vote: Vote,
     pub(crate) last_log_id: Option<LogId>,
     /// Whether the leader of the previous term has asked the candidate to take over.
     pub(crate) is_transfer: bool,
 }
 
-impl Candidacy {
+impl WireVoteRequest {
     /// The request for a member that has `own_vote`. A transfer ends only the lease of the leader that
     /// has asked for it.
     pub(crate) fn into_request(self, own_vote: Vote) -> VoteRequest<TypeConfig> {
@@ -68,7 +68,7 @@ impl Candidacy {
     }
 }
 
-impl From<VoteRequest<TypeConfig>> for Candidacy {
+impl From<VoteRequest<TypeConfig>> for WireVoteRequest {
     fn from(request: VoteRequest<TypeConfig>) -> Self {
         Self {
             vote: request.vote,
@@ -91,10 +91,11 @@ mod tests {
             ..VoteRequest::new(Vote::new(5, 2), None)
         };
 
-        let bytes = Candidacy::from(request.clone()).to_bytes();
+        let bytes = WireVoteRequest::from(request.clone()).to_bytes();
         assert_eq!(bytes, [request.vote.to_bytes(), vec![0, 1]].concat());
 
-        let received = |own_vote| Candidacy::from_bytes(&bytes).unwrap().into_request(own_vote);
+        let received =
+            |own_vote| WireVoteRequest::from_bytes(&bytes).unwrap().into_request(own_vote);
         assert_eq!(received(leader), request);
         assert_eq!(received(Vote::new_committed(5, 3)).leadership_transfer_from, None);
     }

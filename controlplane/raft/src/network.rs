@@ -19,7 +19,7 @@ use openraft::{BasicNode, OptionalSend, RaftNetworkV2, StorageError};
 use super::config::HEARTBEAT_MS;
 use super::heartbeat::LastContact;
 use super::machine::Machine;
-use super::messages::{AppendResponse, Candidacy};
+use super::messages::{AppendResponse, WireVoteRequest};
 use super::snapshot::{self, Content, SnapshotData, SnapshotHandle, invalid};
 use super::types::{LogId, NodeId, TypeConfig, Vote};
 use super::wire::Wire;
@@ -121,7 +121,7 @@ impl Member {
         if !self.floor.admits(request.last_log_id) {
             return Err(Unreachable::new(&io::Error::other(BELOW_FLOOR)).into());
         }
-        self.ask(call, &Candidacy::from(request)).await
+        self.ask(call, &WireVoteRequest::from(request)).await
     }
 
     async fn append(
@@ -291,8 +291,8 @@ pub(super) async fn respond(
     fn decoded<A: Wire>(body: &[u8]) -> Result<A, String> {
         A::from_bytes(body).ok_or_else(|| "the request does not decode".into())
     }
-    let admitted = |candidacy: Candidacy| match floor.admits(candidacy.last_log_id) {
-        true => Ok(candidacy.into_request(raft.metrics().borrow_watched().vote)),
+    let admitted = |request: WireVoteRequest| match floor.admits(request.last_log_id) {
+        true => Ok(request.into_request(raft.metrics().borrow_watched().vote)),
         false => Err(BELOW_FLOOR),
     };
 

@@ -8,7 +8,7 @@ use openraft::type_config::alias;
 use openraft::vote::leader_id_std::{CommittedLeaderId, LeaderId};
 use openraft::{BasicNode, Membership};
 
-use super::messages::{AppendResponse, Candidacy};
+use super::messages::{AppendResponse, WireVoteRequest};
 use super::types::{
     Command, Entry, LogId, Response, SnapshotMeta, StoredMembership, TypeConfig, Vote,
 };
@@ -98,7 +98,7 @@ fields! {
     Entry { log_id, payload }
     SnapshotMeta { last_log_id, last_membership }
     AppendEntriesRequest<TypeConfig> { vote, prev_log_id, leader_commit, entries }
-    Candidacy { vote, last_log_id, is_transfer }
+    WireVoteRequest { vote, last_log_id, is_transfer }
     VoteResponse<TypeConfig> { vote, vote_granted, last_log_id }
     SnapshotResponse<TypeConfig> { vote }
 }
@@ -238,7 +238,7 @@ pub fn check_round_trips(bytes: &[u8]) -> usize {
     let checks = [
         check::<AppendEntriesRequest<TypeConfig>>,
         check::<AppendResponse>,
-        check::<Candidacy>,
+        check::<WireVoteRequest>,
         check::<VoteResponse<TypeConfig>>,
         check::<SnapshotResponse<TypeConfig>>,
         check::<TransferLeaderRequest<TypeConfig>>,
