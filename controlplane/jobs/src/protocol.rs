@@ -25,6 +25,7 @@ use super::scheduler::{Launch, Offer, StepContext};
 use super::secrets::SecretValues;
 use super::state::{Ending, FencingToken, Part, RunId, WorkerId, instant};
 use super::tasks::TaskInput;
+use super::tasks::memory::MemberMemory;
 
 // Calls between nodes.
 pub(super) const HEARTBEAT: u8 = 1;
@@ -140,9 +141,9 @@ pub(super) struct Heartbeat {
     /// From a node: the disk space up to which all tasks may grow on it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) disk_limit: Option<u64>,
-    /// From a node: the memory up to which all tasks may grow on it.
+    /// From a node whose memory is not ample: the room that it has for tasks and output.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) memory_limit: Option<u64>,
+    pub(super) memory: Option<MemberMemory>,
     /// The worker is shutting down or its disk is stalled, and it wants no further assignments.
     #[serde(rename = "isEnding")]
     pub(super) is_draining: bool,

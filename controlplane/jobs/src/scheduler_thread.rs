@@ -251,7 +251,7 @@ impl<L: Log + 'static> SchedulerThread<L> {
                     self.disk_limits.set(worker, heartbeat.disk_limit);
                 }
                 if !worker.is_light() && worker != self.shared.worker() {
-                    self.scheduler.memory_limits.set(worker, heartbeat.memory_limit);
+                    self.scheduler.memory_limits.set(worker, heartbeat.memory);
                 }
                 let channel = self.sessions.receive(&mut self.scheduler, worker, *heartbeat, now);
                 self.replies.push(Box::new(move || _ = reply.send(channel)));

@@ -32,6 +32,7 @@ use super::scheduler::standby::Standby;
 use super::scheduler::{Offer, Scheduler, absent};
 use super::scheduler_thread::{End, Input, SchedulerThread};
 use super::state::{Change, State};
+use super::tasks::Tasks;
 use super::transport::NodeTransport;
 use super::worker::{
     Context, DryRun, OwnListeners, Trusted, WorkerThread, Workspaces, find_container_engine,
@@ -181,7 +182,18 @@ impl JobService {
         let Some(directory) = self.directory().ok().filter(|it| LogFile::exists(it)) else {
             return;
         };
-        lock(&self.threads).preloaded = LogFile::open(directory, self.shared.options.random).ok();
+
+        let mut threads = lock(&self.threads);
+        if threads.scheduler.is_none() {
+            threads.preloaded = self.open_log(&mut threads, directory).ok();
+        }
+    }
+
+    /// The tasks in the standalone log, unless its scheduler is running.
+    fn preloaded_tasks(&self) -> Option<Tasks> {
+        self.preload();
+
+        lock(&self.threads).preloaded.as_ref().map(|(_, state)| state.tasks().clone())
     }
 
     fn open_log(
@@ -435,8 +447,13 @@ impl JobService {
         let directory = self.directory()?.to_owned();
         let runtime = start_runtime("jobs-group").map_err(|error| format!("no thread: {error}"))?;
         let (node, machine) = (settings.node, JobsMachine::default());
+
+        machine.share_tasks_with(self.preloaded_tasks());
         let group = Group::start(settings, endpoint.clone(), Box::new(machine.clone()));
         let group = Arc::new(runtime.block_on(group)?);
+        // The adoption frees each task that it has moved.
+        machine.share_tasks_with(None);
+
         group.reject_removed(is_removed);
         let mut threads = lock(&self.threads);
         let own = self.close_standalone(&mut threads, &directory)?;

@@ -18,6 +18,7 @@ use super::protocol::{
 use super::scheduler::Offer;
 use super::scheduler_thread::Input;
 use super::state::WorkerId;
+use super::tasks::memory::MemberMemory;
 use super::worker::Transport;
 
 impl JobState {
@@ -125,9 +126,11 @@ impl Transport for NodeTransport {
 
     async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<Channel, ProtocolError> {
         let offer = crate::TASK_MEMORY.report_offer();
-        let memory_limit = offer.map(|offer| self.shared.task_usage().memory() as u64 + offer);
-        let heartbeat =
-            Heartbeat { disk_limit: self.shared.disk.limit(), memory_limit, ..heartbeat };
+        let memory = offer.map(|offer| {
+            let tasks = self.shared.task_usage().memory() as u64;
+            MemberMemory { tasks, offer }
+        });
+        let heartbeat = Heartbeat { disk_limit: self.shared.disk.limit(), memory, ..heartbeat };
 
         match &mut *self.heartbeats.lock().await {
             Some(peer) => call_leader(peer, HEARTBEAT, &heartbeat).await,

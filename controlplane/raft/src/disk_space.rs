@@ -32,7 +32,7 @@ pub(crate) fn available_bytes(dir: &Path) -> u64 {
 }
 
 /// A message of the leader, with its size.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Message {
     Heartbeat,
     Entries(u64),

@@ -3,6 +3,8 @@
 //! The methods return boxed futures. An `async fn` is compiled in each crate that polls it, and all
 //! of openraft with it.
 
+mod follower;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::fs::File;
@@ -19,18 +21,18 @@ use openraft::errors::{
 };
 use openraft::{BasicNode, ChangeMembers, Instant, ReadPolicy};
 
-use super::compaction::{applied_index, compact_log};
+use super::compaction::compact_log;
 use super::config::{SNAPSHOT_MS, config};
 use super::heartbeat::{self, LastContact};
 use super::joint_consensus::complete_changes;
 use super::log_file::{self, FileJournal, Journal, Place};
 use super::log_store::LogStore;
 use super::machine::{Machine, StateMachine};
-use super::network::{APPEND, Dialer, Raft, SNAPSHOT, install_snapshot, respond};
+use super::network::{APPEND, Dialer, Raft, SNAPSHOT, respond};
 use super::reversion::{Floor, lift_floors};
 use super::types::{Command, NodeId, TypeConfig};
 use crate::disk_space::{Message, SpaceCheck, available_bytes};
-use crate::memory_check::{self, EarlyCompaction, HeldBytes, MemoryCheck, Shortage};
+use crate::memory_check::{self, EarlyCompaction, MemoryCheck};
 use crate::peer::{Body, CallRejection, Caller, Endpoint, Service};
 use crate::snapshot::{self, Content};
 use crate::storage_health::StorageHealth;
@@ -238,26 +240,6 @@ impl Group {
             Some(message) => self.space.admit(&self.dir, message),
             None => Ok(()),
         }
-    }
-
-    /// Checks that the memory has room for a message of the leader, possibly after a compaction.
-    async fn check_memory(&self, message: Message) -> Result<(), Shortage> {
-        if matches!(message, Message::Entries(_)) {
-            memory_check::wait_for_room(&self.log).await;
-        }
-
-        let mut held = HeldBytes::default();
-        match message {
-            Message::Heartbeat => {}
-            Message::Entries(_) => {
-                held.unapplied = self.log.bytes_after(applied_index(&self.raft)) as u64
-            }
-            Message::Snapshot(_) => {
-                let (_, machine) = &self.files;
-                held.replaceable = (machine.snapshot_bytes() + self.log.bytes()) as u64;
-            }
-        }
-        self.memory.admit(message, held, std::time::Instant::now())
     }
 
     /// Whether a snapshot of this size is received into a file rather than into memory.
@@ -539,9 +521,14 @@ impl Service for Group {
             self.check_caller(caller)?;
             self.check_disk(call, bytes)?;
 
-            let Self { raft, last_contact, floor, log_health, .. } = self;
-            let response = respond(raft, last_contact, floor, log_health, call, body);
-            with_timeout(call, bytes, response).await
+            match call {
+                APPEND => with_timeout(call, bytes, self.append(body)).await,
+                SNAPSHOT => {
+                    let response = self.install_snapshot(Content::Memory(body), bytes);
+                    with_timeout(call, bytes, response).await
+                }
+                _ => with_timeout(call, bytes, respond(&self.raft, &self.floor, call, body)).await,
+            }
         }
         .boxed()
     }
@@ -575,7 +562,7 @@ impl Service for Group {
             let file = self.spool(body).await.inspect_err(|error| {
                 tracing::warn!("cannot receive a snapshot in {}: {error}", self.dir.display());
             })?;
-            let response = install_snapshot(&self.raft, Content::File(file));
+            let response = self.install_snapshot(Content::File(file), bytes);
             Ok(with_timeout(call, bytes, response).await)
         }
         .boxed()
@@ -596,13 +583,14 @@ fn leader_message(call: u8, bytes: usize) -> Option<Message> {
 async fn with_timeout(
     call: u8,
     bytes: usize,
-    response: impl Future<Output = Result<Vec<u8>, String>>,
+    response: impl Future<Output = Result<Vec<u8>, impl fmt::Display>>,
 ) -> Result<Vec<u8>, CallRejection> {
     let timeout =
         if call == SNAPSHOT { Duration::from_millis(SNAPSHOT_MS) } else { HANDLER_TIMEOUT };
     let response = tokio::time::timeout(timeout + crate::peer::time_for(bytes), response);
+    let response = response.await.map_err(|_| "the Raft group does not respond")?;
 
-    Ok(response.await.map_err(|_| "the Raft group does not respond")??)
+    response.map_err(|error| error.to_string().into())
 }
 
 /// Whether a change of the membership must wait for an earlier one, or for a majority to confirm the

@@ -13,6 +13,7 @@
 mod compaction;
 mod config;
 mod disk_space;
+mod footprint;
 mod group;
 mod heartbeat;
 mod joint_consensus;
@@ -32,6 +33,7 @@ mod storage_health;
 mod types;
 mod wire;
 
+pub use footprint::{Footprint, FootprintEstimator};
 pub use group::{Group, GroupStatus, IsRemoved, ProposeError, Settings};
 pub use machine::{SnapshotWriter, StateMachine};
 pub use memory_check::GrowthLimit;

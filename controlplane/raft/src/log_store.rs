@@ -167,6 +167,13 @@ impl LogStore {
         self.memory().entries.range(first..).map(|(_, entry)| size(entry)).sum()
     }
 
+    /// The entries after `index`.
+    pub(super) fn entries_after(&self, index: Option<u64>) -> Vec<Entry> {
+        let first = index.map_or(0, |index| index + 1);
+
+        self.memory().entries.range(first..).map(|(_, entry)| entry.clone()).collect()
+    }
+
     pub(super) fn exceeds_limit(&self) -> bool {
         self.bytes() > self.limit()
     }

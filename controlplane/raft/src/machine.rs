@@ -16,6 +16,7 @@ use super::memory_check::lacks_room;
 use super::snapshot::{self, Content, FILE, Snapshot, SnapshotData, SnapshotHandle, invalid};
 use super::types::{Entry, LogId, Response, SnapshotMeta, StoredMembership, TypeConfig};
 use super::wire::Wire;
+use crate::footprint::{Footprint, FootprintEstimator};
 use crate::storage_health::StorageHealth;
 
 /// Commands above this size are applied on a blocking thread, so that heartbeats continue.
@@ -54,6 +55,16 @@ pub trait StateMachine: Send + 'static {
         self.restore(&bytes).map_err(invalid)
     }
 
+    /// The estimator for a state that takes far more memory than its commands and snapshots.
+    fn estimator(&self) -> Option<&'static dyn FootprintEstimator> {
+        None
+    }
+
+    /// The memory of the current state, as [`Self::estimator`] counts it.
+    fn footprint(&self) -> Footprint {
+        Footprint::default()
+    }
+
     /// Applies a command of a stopped node's log, which may lack earlier ones.
     fn apply_despite_gaps(&mut self, command: &[u8]) {
         self.apply(command);
@@ -86,6 +97,9 @@ pub(super) struct Machine {
     writing: Arc<Mutex<()>>,
     /// The metadata of the snapshot in `file`.
     saved: Arc<Mutex<Option<SnapshotMeta>>>,
+    /// The footprint of the state, which is readable while that is locked.
+    footprint: Arc<Mutex<Footprint>>,
+    pub(super) estimator: Option<&'static dyn FootprintEstimator>,
     is_closed: Arc<AtomicBool>,
     /// Whether openraft may build a snapshot; see [`Self::allow_snapshot`].
     is_snapshot_allowed: Arc<AtomicBool>,
@@ -100,12 +114,15 @@ impl Machine {
     /// # Errors
     /// When the snapshot cannot be read.
     pub(super) fn open(dir: &Path, machine: Box<dyn StateMachine>) -> io::Result<Self> {
+        let estimator = machine.estimator();
         let state = State { meta: SnapshotMeta::default(), machine };
         let opened = Self {
             state: Arc::new(Mutex::new(state)),
             file: dir.join(FILE),
             writing: Arc::default(),
             saved: Arc::default(),
+            footprint: Arc::default(),
+            estimator,
             is_closed: Arc::default(),
             is_snapshot_allowed: Arc::default(),
             snapshot_required: Arc::default(),
@@ -125,6 +142,16 @@ impl Machine {
 
     fn saved(&self) -> MutexGuard<'_, Option<SnapshotMeta>> {
         self.saved.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn footprint(&self) -> Footprint {
+        *self.footprint.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn publish_footprint(&self, state: &State) {
+        let footprint = state.machine.footprint();
+
+        *self.footprint.lock().unwrap_or_else(PoisonError::into_inner) = footprint;
     }
 
     fn handle(&self, meta: SnapshotMeta) -> SnapshotHandle {
@@ -217,6 +244,7 @@ impl Machine {
             EntryPayload::Normal(command) => {
                 let was_excluding = state.machine.excludes_older_releases();
                 let response = state.machine.apply(&command.0);
+                self.publish_footprint(&state);
 
                 if !was_excluding && state.machine.excludes_older_releases() {
                     self.snapshot_required.notify_one();
@@ -237,6 +265,7 @@ impl Machine {
             Content::File(file) => state.machine.restore_in_place(&mut BufReader::new(file))?,
         }
         state.meta = snapshot.meta.clone();
+        self.publish_footprint(&state);
         Ok(())
     }
 }

@@ -12,6 +12,7 @@ use base::room::{self, Need, STEP_BYTES};
 use tokio::sync::Notify;
 
 use crate::disk_space::{HEARTBEAT_REJECTION_TIME, Message, REPORT_TIME};
+use crate::footprint::Footprint;
 use crate::log_store::LogStore;
 use crate::peer::rejection_message;
 
@@ -121,39 +122,104 @@ struct Rejections {
     first: Instant,
     latest: Instant,
     shortage: Shortage,
+    /// The latest message, and what it needs.
+    message: Message,
+    demand: Demand,
 }
 
-/// Checks the room, and remembers the rejections.
+/// The memory that a message needs, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+struct Demand {
+    /// What must be free.
+    free: u64,
+    /// The part of that which the message uses up.
+    kept: u64,
+}
+
+impl Demand {
+    fn of_growth(growth: Footprint) -> Self {
+        // The node's other consumers do not leave the first unit of a reserve free either.
+        let reserve = growth.reserve.saturating_sub(room::unit() as u64);
+
+        Self { free: growth.resident + reserve, kept: growth.resident }
+    }
+}
+
+/// Checks the room, and remembers the rejections. A message is checked by its size before it is read,
+/// and then by its contents.
 #[derive(Debug, Default)]
-pub(crate) struct MemoryCheck(Mutex<Option<Rejections>>);
+pub(crate) struct MemoryCheck {
+    rejections: Mutex<Option<Rejections>>,
+    /// The growth by entries that were admitted without a check.
+    unchecked_bytes: AtomicU64,
+}
 
 impl MemoryCheck {
-    /// Checks that the node has room for `message`.
-    pub(crate) fn admit(
+    /// Checks that the node has room to receive `message`.
+    pub(crate) fn admit_size(
         &self,
         message: Message,
         held: HeldBytes,
         now: Instant,
     ) -> Result<(), Shortage> {
-        let (peak, kept) = match message {
+        let demand = match message {
             Message::Heartbeat => {
                 return self.shortage_within(HEARTBEAT_REJECTION_TIME, now).map_or(Ok(()), Err);
             }
             // Elections and deletions go on without any room.
-            Message::Entries(bytes) if bytes < STEP_BYTES as u64 => (0, 0),
-            Message::Entries(bytes) => {
-                let peak = bytes.saturating_mul(PEAK_COPIES).saturating_add(held.unapplied);
-                (peak, bytes.saturating_mul(KEPT_COPIES))
-            }
+            Message::Entries(bytes) if bytes < STEP_BYTES as u64 => return Ok(()),
+            Message::Entries(bytes) => Demand {
+                free: bytes.saturating_mul(PEAK_COPIES).saturating_add(held.unapplied),
+                kept: bytes.saturating_mul(KEPT_COPIES),
+            },
             Message::Snapshot(bytes) => {
                 let added = bytes.saturating_sub(held.replaceable);
-                (added, added)
+
+                // The leader repeats a snapshot, which need not be stored and read each time.
+                let repeated = self.rejections().filter(|it| it.message == message);
+                repeated.map_or(Demand { free: added, kept: added }, |it| it.demand)
             }
         };
 
-        let fits = has_room(peak);
-        if fits && take_growth(kept) {
-            *self.rejections() = None;
+        self.check(message, demand, now)
+    }
+
+    /// Checks that the node has room for entries that add `added_bytes` to the state. `growth` also
+    /// counts the earlier entries that are not applied yet.
+    pub(crate) fn admit_entries(
+        &self,
+        message: Message,
+        added_bytes: u64,
+        growth: impl FnOnce() -> Footprint,
+        now: Instant,
+    ) -> Result<(), Shortage> {
+        let mut unchecked_bytes = self.unchecked_bytes.load(Relaxed) + added_bytes;
+        if unchecked_bytes >= STEP_BYTES as u64 {
+            self.check(message, Demand::of_growth(growth()), now)?;
+            unchecked_bytes = 0;
+        }
+
+        self.unchecked_bytes.store(unchecked_bytes, Relaxed);
+        *self.rejections() = None;
+        Ok(())
+    }
+
+    /// Checks that the node has room for a snapshot that makes the state grow by `growth`.
+    pub(crate) fn admit_snapshot(
+        &self,
+        message: Message,
+        growth: Footprint,
+        now: Instant,
+    ) -> Result<(), Shortage> {
+        self.check(message, Demand::of_growth(growth), now)?;
+
+        *self.rejections() = None;
+        Ok(())
+    }
+
+    fn check(&self, message: Message, demand: Demand, now: Instant) -> Result<(), Shortage> {
+        let fits = has_room(demand.free);
+        if fits && take_growth(demand.kept) {
             return Ok(());
         }
 
@@ -169,7 +235,7 @@ impl MemoryCheck {
         if shortage == Shortage::Lasting && earlier.is_none_or(|it| it.shortage != shortage) {
             tracing::error!("{shortage}; the leader retries until it succeeds");
         }
-        *rejections = Some(Rejections { first, latest: now, shortage });
+        *rejections = Some(Rejections { first, latest: now, shortage, message, demand });
         Err(shortage)
     }
 
@@ -189,7 +255,7 @@ impl MemoryCheck {
     }
 
     fn rejections(&self) -> MutexGuard<'_, Option<Rejections>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.rejections.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -228,36 +294,72 @@ mod tests {
 
     const MB: u64 = 1_000_000;
 
-    /// Checks `message` on a node that holds 30 MB, has yet to apply 1 MB, and has 4 MB left.
-    fn admit(check: &MemoryCheck, message: Message, now: Instant) -> Result<(), Shortage> {
-        fn nearly_full() -> Option<Room> {
-            Some(Room { free: 8 * MB, unit: 2 * MB, has_mostly_keys: true, kept_for_copies: 0 })
-        }
+    const HELD: HeldBytes = HeldBytes { replaceable: 30 * MB, unapplied: MB };
 
-        let held = HeldBytes { replaceable: 30 * MB, unapplied: MB };
-        room::with_source(nearly_full, || check.admit(message, held, now))
+    /// A node with 4 MB left.
+    fn nearly_full() -> Option<Room> {
+        Some(Room { free: 8 * MB, unit: 2 * MB, has_mostly_keys: true, kept_for_copies: 0 })
     }
 
     #[test]
     fn a_message_needs_room_for_its_copies_less_what_it_replaces() {
-        let fits = |message| admit(&MemoryCheck::default(), message, Instant::now()).is_ok();
+        let fits =
+            |message| MemoryCheck::default().admit_size(message, HELD, Instant::now()).is_ok();
 
-        assert_eq!([33 * MB, 40 * MB].map(Message::Snapshot).map(fits), [true, false]);
-        assert_eq!([MB / 2, 9 * MB / 10].map(Message::Entries).map(fits), [true, false]);
+        room::with_source(nearly_full, || {
+            assert_eq!([33 * MB, 40 * MB].map(Message::Snapshot).map(fits), [true, false]);
+            assert_eq!([MB / 2, 9 * MB / 10].map(Message::Entries).map(fits), [true, false]);
+        });
     }
 
     #[test]
     fn only_a_lasting_shortage_rejects_heartbeats() {
         let check = MemoryCheck::default();
         let start = Instant::now();
-        let admit = |message, seconds| admit(&check, message, start + Duration::from_secs(seconds));
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let admit = |message, seconds| check.admit_size(message, HELD, at(seconds));
 
-        assert_eq!(admit(Message::Entries(2 * MB), 0), Err(Shortage::Brief));
-        assert_eq!(admit(Message::Heartbeat, 1), Ok(()));
-        assert_eq!(admit(Message::Entries(2 * MB), 2), Err(Shortage::Lasting));
-        assert_eq!(admit(Message::Heartbeat, 3), Err(Shortage::Lasting));
+        room::with_source(nearly_full, || {
+            assert_eq!(admit(Message::Entries(2 * MB), 0), Err(Shortage::Brief));
+            assert_eq!(admit(Message::Heartbeat, 1), Ok(()));
+            assert_eq!(admit(Message::Entries(2 * MB), 2), Err(Shortage::Lasting));
+            assert_eq!(admit(Message::Heartbeat, 3), Err(Shortage::Lasting));
 
-        assert_eq!(admit(Message::Snapshot(MB), 3), Ok(()));
-        assert_eq!(admit(Message::Heartbeat, 3), Ok(()));
+            let snapshot = Message::Snapshot(MB);
+            assert_eq!(check.admit_snapshot(snapshot, Footprint::default(), at(3)), Ok(()));
+            assert_eq!(admit(Message::Heartbeat, 3), Ok(()));
+        });
+    }
+
+    #[test]
+    fn a_small_snapshot_of_a_large_state_is_read_only_once() {
+        let check = MemoryCheck::default();
+        let start = Instant::now();
+        let later = start + LASTING_TIME;
+        let message = Message::Snapshot(MB);
+        let growth = Footprint { resident: 3 * MB, reserve: 4 * MB };
+
+        room::with_source(nearly_full, || {
+            assert_eq!(check.admit_size(message, HELD, start), Ok(()));
+            assert_eq!(check.admit_snapshot(message, growth, start), Err(Shortage::Brief));
+
+            assert_eq!(check.admit_size(message, HELD, later), Err(Shortage::Lasting));
+            assert_eq!(check.admit_size(Message::Snapshot(MB / 2), HELD, later), Ok(()));
+        });
+    }
+
+    #[test]
+    fn small_entries_add_up_but_deletions_always_pass() {
+        let check = MemoryCheck::default();
+        let too_much = || Footprint { resident: 5 * MB, reserve: 0 };
+        let fits = |added_bytes| {
+            check
+                .admit_entries(Message::Entries(200), added_bytes, too_much, Instant::now())
+                .is_ok()
+        };
+
+        room::with_source(nearly_full, || {
+            assert_eq!([30_000, 30_000, 30_000, 0].map(fits), [true, true, false, true]);
+        });
     }
 }

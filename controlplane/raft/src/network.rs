@@ -1,4 +1,4 @@
-//! openraft's RPCs: the client side, and the handler for incoming calls.
+//! openraft's RPCs: the client side, and the handler for incoming calls that bring no data.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -16,11 +16,9 @@ use openraft::raft::{
 use openraft::type_config::TypeConfigExt;
 use openraft::{BasicNode, OptionalSend, RaftNetworkV2, StorageError};
 
-use super::config::HEARTBEAT_MS;
-use super::heartbeat::LastContact;
 use super::machine::Machine;
 use super::messages::{AppendResponse, WireVoteRequest};
-use super::snapshot::{self, Content, SnapshotData, SnapshotHandle, invalid};
+use super::snapshot::{self, Content, Snapshot, SnapshotData, SnapshotHandle, invalid};
 use super::types::{LogId, NodeId, TypeConfig, Vote};
 use super::wire::Wire;
 use crate::disk_space::MAX_SNAPSHOT_DELAY;
@@ -28,7 +26,6 @@ use crate::memory_check::EarlyCompaction;
 use crate::peer::{Endpoint, rejection_message, time_for};
 use crate::pool::Pool;
 use crate::reversion::Floor;
-use crate::storage_health::StorageHealth;
 
 pub(super) type Raft = openraft::Raft<TypeConfig, Machine>;
 
@@ -259,37 +256,35 @@ fn open_stored(snapshot: &SnapshotData) -> io::Result<File> {
     }
 }
 
-fn decode_snapshot(mut body: Content) -> io::Result<(Vote, SnapshotHandle)> {
-    let undecodable = || invalid("the request does not decode".into());
+/// Decodes the body of the call [`SNAPSHOT`]. This blocks.
+pub(super) fn decode_snapshot(mut body: Content) -> io::Result<(Vote, Snapshot)> {
     let vote = body.take_head()?.ok_or_else(undecodable)?;
     let meta = body.take_head()?.ok_or_else(undecodable)?;
 
-    Ok((vote, SnapshotHandle { meta, snapshot: SnapshotData::Received(body) }))
+    Ok((vote, Snapshot { meta, snapshot: body }))
 }
 
-/// Handles the call [`SNAPSHOT`].
-pub(super) async fn install_snapshot(raft: &Raft, body: Content) -> Result<Vec<u8>, String> {
-    let decoded = tokio::task::spawn_blocking(move || decode_snapshot(body));
-    let (vote, snapshot) = decoded.await.map_err(text)?.map_err(text)?;
+pub(super) fn decode_request<A: Wire>(body: &[u8]) -> io::Result<A> {
+    A::from_bytes(body).ok_or_else(undecodable)
+}
 
-    Ok(raft.install_full_snapshot(vote, snapshot).await.map_err(text)?.to_bytes())
+fn undecodable() -> io::Error {
+    invalid("the request does not decode".into())
 }
 
 fn text(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
 
-/// Handles a Raft RPC from another member. Messages from the leader are recorded in `last_contact`.
+/// Handles a Raft RPC from another member, other than [`APPEND`] and [`SNAPSHOT`].
 pub(super) async fn respond(
     raft: &Raft,
-    last_contact: &LastContact,
     floor: &Arc<Floor>,
-    log_health: &StorageHealth,
     call: u8,
     body: Vec<u8>,
 ) -> Result<Vec<u8>, String> {
     fn decoded<A: Wire>(body: &[u8]) -> Result<A, String> {
-        A::from_bytes(body).ok_or_else(|| "the request does not decode".into())
+        decode_request(body).map_err(text)
     }
     let admitted = |request: WireVoteRequest| match floor.admits(request.last_log_id) {
         true => Ok(request.into_request(raft.metrics().borrow_watched().vote)),
@@ -297,24 +292,8 @@ pub(super) async fn respond(
     };
 
     Ok(match call {
-        APPEND => {
-            let request = decoded(&body)?;
-            drop(body);
-
-            let appended = AppendResponse::from(raft.append_entries(request).await.map_err(text)?);
-            if !matches!(appended, AppendResponse::HigherVote(_)) {
-                last_contact.receive();
-            }
-
-            // openraft answers heartbeats during a write, so the leader would count on a stalled disk.
-            if matches!(appended, AppendResponse::Success) {
-                log_health.wait_while_stalled(Duration::from_millis(HEARTBEAT_MS)).await;
-            }
-            appended.to_bytes()
-        }
         VOTE => raft.vote(admitted(decoded(&body)?)?).await.map_err(text)?.to_bytes(),
         PRE_VOTE => raft.pre_vote(admitted(decoded(&body)?)?).await.map_err(text)?.to_bytes(),
-        SNAPSHOT => install_snapshot(raft, Content::Memory(body)).await?,
         TRANSFER => {
             let response = raft.handle_transfer_leader(decoded(&body)?).await.map_err(text)?;
             response.map_err(text)?;

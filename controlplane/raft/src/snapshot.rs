@@ -4,7 +4,7 @@
 //! behind. It therefore gets only the path, and the file is read once the member is connected.
 
 use std::fs::File;
-use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
@@ -71,13 +71,24 @@ impl Content {
     pub(crate) fn write_to(&self, to: &mut dyn Write) -> io::Result<()> {
         match self {
             Self::Memory(bytes) => to.write_all(bytes),
+            Self::File(_) => self.peek(|from| io::copy(from, to).map(drop)),
+        }
+    }
+
+    /// Lets `read` read the bytes, and keeps them.
+    pub(crate) fn peek<T>(
+        &self,
+        read: impl FnOnce(&mut dyn BufRead) -> io::Result<T>,
+    ) -> io::Result<T> {
+        match self {
+            Self::Memory(bytes) => read(&mut &bytes[..]),
             Self::File(file) => {
                 let mut file = file;
                 let start = file.stream_position()?;
-                let copied = io::copy(&mut file, to);
+                let result = read(&mut BufReader::new(file));
 
                 file.seek(SeekFrom::Start(start))?;
-                copied.map(drop)
+                result
             }
         }
     }

@@ -9,16 +9,20 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use base::room::{self, Need, Reservation};
-use raft::{Group, NodeId, ProposeError, SnapshotWriter, StateMachine};
+use raft::{
+    Footprint, FootprintEstimator, Group, NodeId, ProposeError, SnapshotWriter, StateMachine,
+};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
 use super::attachments;
+use super::footprint::{TaskEstimator, footprint};
 use super::log::{Log, LogError};
 use super::member::Member;
 use crate::service::Ending;
 use crate::state::{Change, State, WorkerId};
-use crate::tasks::{MAX_RUNS_PER_CHANGE, TaskChange};
+use crate::tasks::memory::TableSize;
+use crate::tasks::{MAX_RUNS_PER_CHANGE, TaskChange, Tasks};
 
 /// How often a pending proposal checks that this node is still the leader.
 const LOOK: Duration = Duration::from_millis(100);
@@ -36,6 +40,9 @@ const MAX_UNSHARED_BYTES: usize = 4 << 20;
 
 /// How long a restore waits for the memory of the state that it replaces.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The memory of a state of very small tasks, as a multiple of its snapshot's size.
+const MAX_EXPANSION: usize = 10;
 
 /// Maximum number of new jobs in one log entry.
 const MAX_NEW_JOBS: usize = 10_000;
@@ -108,6 +115,8 @@ enum Response {
 struct CommittedState {
     epoch: u64,
     state: Arc<State>,
+    /// See [`JobsMachine::share_tasks_with`].
+    standalone_tasks: Option<Tasks>,
 }
 
 /// The snapshot format of the committed state.
@@ -165,6 +174,12 @@ impl JobsMachine {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Lets the tasks that are added from now on share their data with equal ones of `standalone_tasks`.
+    /// After an interrupted adoption the node has them in both logs, and may have room for only one copy.
+    pub(crate) fn share_tasks_with(&self, standalone_tasks: Option<Tasks>) {
+        self.committed().standalone_tasks = standalone_tasks;
+    }
+
     /// The latest scheduler epoch (leadership term) that this node has applied.
     pub(crate) fn epoch(&self) -> u64 {
         self.committed().epoch
@@ -200,6 +215,12 @@ impl CommittedState {
         }
     }
 
+    fn replace(&mut self, epoch: u64, state: Arc<State>) {
+        self.epoch = epoch;
+        self.state = state;
+        self.measure();
+    }
+
     fn run(&mut self, command: Command) -> Response {
         let changes = match command {
             Command::Lead(_) => {
@@ -216,7 +237,15 @@ impl CommittedState {
             Command::Adopt(changes) => changes,
         };
         let state = Arc::make_mut(&mut self.state);
-        changes.into_iter().for_each(|change| state.apply(change));
+        for change in changes {
+            match change {
+                Change::Task(TaskChange::Add { rows }) => {
+                    state.add_tasks(&rows, self.standalone_tasks.as_ref());
+                }
+                change => state.apply(change),
+            }
+        }
+
         self.measure();
         Response::Done
     }
@@ -243,7 +272,11 @@ impl StateMachine for JobsMachine {
         })
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+    fn restore(&mut self, mut snapshot: &[u8]) -> Result<(), String> {
+        if !room::has(Need::Spare, snapshot.len().saturating_mul(MAX_EXPANSION)) {
+            return self.restore_in_place(&mut snapshot).map_err(|error| error.to_string());
+        }
+
         let (json, rows) = attachments::split(snapshot);
         let written = serde_json::from_slice(json).map_err(|error| error.to_string())?;
         let StoredSnapshot { epoch, mut state } = written;
@@ -251,16 +284,14 @@ impl StateMachine for JobsMachine {
             Arc::make_mut(&mut state).apply(Change::Task(TaskChange::Add { rows }))
         });
 
-        let mut committed = self.committed();
-        *committed = CommittedState { epoch, state };
-        committed.measure();
+        self.committed().replace(epoch, state);
         Ok(())
     }
 
     fn restore_in_place(&mut self, snapshot: &mut dyn BufRead) -> io::Result<()> {
         // Readers wait, so that none sees the empty state.
         let mut committed = self.committed();
-        let freed_bytes = std::mem::take(&mut committed.state).tasks().usage().bytes;
+        let freed_bytes = TableSize::of(std::mem::take(&mut committed.state).tasks()).memory();
         room::reclaim();
 
         // Keys must not take the memory of the old tasks meanwhile.
@@ -276,14 +307,23 @@ impl StateMachine for JobsMachine {
                 room::reclaim();
             }
 
-            reserved.iter().for_each(|reserved| reserved.claim_part(rows.0.len()));
-            Arc::make_mut(&mut state).apply(Change::Task(TaskChange::Add { rows }));
+            if let Some(reserved) = &reserved {
+                reserved.claim_part(TableSize::of_rows(&rows).memory());
+            }
+            Arc::make_mut(&mut state).add_tasks(&rows, committed.standalone_tasks.as_ref());
             room::release();
         })?;
 
-        *committed = CommittedState { epoch, state };
-        committed.measure();
+        committed.replace(epoch, state);
         Ok(())
+    }
+
+    fn estimator(&self) -> Option<&'static dyn FootprintEstimator> {
+        Some(&TaskEstimator)
+    }
+
+    fn footprint(&self) -> Footprint {
+        footprint(TableSize::of(self.lock_state().tasks()))
     }
 
     /// If damage has lost the start of an epoch, the changes of that epoch still apply.
@@ -302,7 +342,7 @@ impl StateMachine for JobsMachine {
         let has_restored = state != State::default();
 
         // The next change has the epoch, and a wrong one would void it.
-        *self.committed() = CommittedState { epoch: 0, state: Arc::new(state) };
+        self.committed().replace(0, Arc::new(state));
         has_restored
     }
 
@@ -602,6 +642,70 @@ mod tests {
             adopt(&mut machine, usize::MAX);
             assert!(*machine.state() == state, "after {entries} entries");
         }
+    }
+
+    /// A state with 200 tasks, of which half are gone, and the entry that has made it.
+    fn state_with_tasks() -> (State, Vec<u8>) {
+        let text = "apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {name: a}\n\
+            spec: {http: {url: 'http://a/'}}\n";
+        let jobs = documents::load_text("a.yaml", text, 1).unwrap().jobs;
+        let now = Timestamp::UNIX_EPOCH;
+        let mut scheduler = crate::Scheduler::new(State::default(), jobs, 1, now);
+        let task = |id: u32| crate::NewTask {
+            id: Some(id.to_string()),
+            body: Some("x".into()),
+            ..Default::default()
+        };
+        scheduler.enqueue_tasks("a", &(0..200).map(task).collect::<Vec<_>>(), now).unwrap();
+
+        let mut state = scheduler.into_state();
+        let first_half = (1..=100).map(RunId).collect();
+        state.apply(Change::Task(TaskChange::Delete("a".into(), first_half, now)));
+
+        let changes: Vec<Change> = state.snapshot().collect();
+        let entry = encode(&CommandRef::Change { epoch: 0, changes: &changes }, &changes).unwrap();
+        (state, entry)
+    }
+
+    fn snapshot_of(machine: &JobsMachine) -> Vec<u8> {
+        let mut snapshot = Vec::new();
+        machine.snapshot()(&mut snapshot).unwrap();
+        snapshot
+    }
+
+    #[test]
+    fn an_entry_and_a_snapshot_are_estimated_like_the_state_that_they_become() {
+        let (_, entry) = state_with_tasks();
+        let mut machine = JobsMachine::default();
+        machine.apply(&entry);
+        let snapshot = snapshot_of(&machine);
+
+        assert!(machine.footprint().resident > 3 * snapshot.len() as u64);
+        assert_eq!(TaskEstimator.of_command(&entry), machine.footprint());
+        assert_eq!(TaskEstimator.of_snapshot(&mut &snapshot[..]).unwrap(), machine.footprint());
+    }
+
+    #[test]
+    fn the_tasks_of_an_interrupted_adoption_are_in_memory_once() {
+        fn full() -> Option<room::Room> {
+            Some(room::Room { free: 3, unit: 1, has_mostly_keys: true, kept_for_copies: 0 })
+        }
+        let body = |state: &State| {
+            let details = state.tasks().of("a").unwrap().details(RunId(200)).unwrap();
+            details.body.unwrap().as_ptr()
+        };
+
+        let (standalone, entry) = state_with_tasks();
+        let mut machine = JobsMachine::default();
+        machine.share_tasks_with(Some(standalone.tasks().clone()));
+
+        machine.apply(&entry);
+        assert_eq!(body(&machine.state()), body(&standalone));
+
+        let snapshot = snapshot_of(&machine);
+        room::with_source(full, || machine.restore(&snapshot)).unwrap();
+        assert_eq!(body(&machine.state()), body(&standalone));
+        assert!(*machine.state() == standalone);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 mod attachments;
 pub(super) mod clocks;
 mod damaged_snapshot;
+mod footprint;
 pub(super) mod group;
 pub(super) mod leave;
 pub(super) mod log;

@@ -83,15 +83,10 @@ impl Scheduler {
     /// Returns the part of a run's result to store in the job state, if any. Output values are kept
     /// only while its dependency graph is unfinished. The worker has the log tail in a local file, so
     /// it is left out on a standalone node, and while a member has no room for it.
-    pub(super) fn stored_result(
-        &mut self,
-        id: RunId,
-        result: &RunResult,
-    ) -> Option<Box<RunResult>> {
+    pub(super) fn stored_result(&self, id: RunId, result: &RunResult) -> Option<Box<RunResult>> {
         let state = &self.model.state;
         let run = state.run(id)?;
-        let keeps_output = run.worker().0 != 0
-            && self.memory_limits.have_room(state.tasks().usage(), result.output.len());
+        let keeps_output = run.worker().0 != 0 && self.memory_limits.have_room(result.output.len());
 
         let mut stored = if keeps_output { result.clone() } else { RunResult::default() };
         let has_graph = state.run(run.graph(id)).is_some_and(|first| first.open);
@@ -124,5 +119,53 @@ impl Scheduler {
         self.expiries.sweep_history(&self.model, now);
         let jobs: Vec<JobName> = std::iter::from_fn(|| self.expiries.timers.pop_due(now)).collect();
         self.trim(&jobs);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::{Ending, State, WorkerId};
+    use crate::tasks::memory::MemberMemory;
+    use crate::{AttemptResult, Effect, NewTask, Offer, WorkerHello};
+
+    const NOW: Timestamp = Timestamp::constant(1_800_000_000, 0);
+    const OUTPUT: &str = "done";
+
+    /// The output that is stored for a run beside a backlog, after another member's heartbeat.
+    fn stored_output(reported: Option<MemberMemory>) -> Option<String> {
+        let text = "apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {name: a}\n\
+            spec: {command: {argv: [a]}}\n";
+        let jobs = documents::load_text("a.yaml", text, 0).unwrap().jobs;
+        let mut scheduler = Scheduler::new(State::default(), jobs, 1, NOW);
+        let delayed = NewTask { delay: Some("1h".into()), ..NewTask::default() };
+        scheduler.enqueue_tasks("a", &vec![delayed; 100], NOW).unwrap();
+
+        let worker = WorkerId(1);
+        let offer = Offer { commands: 1, ..Offer::default() };
+        scheduler.join(worker, &WorkerHello { offer, ..WorkerHello::default() }, NOW);
+        crate::api::act(&mut scheduler, crate::JobRequest::Run("a".into()), NOW).unwrap();
+        scheduler.advance(NOW);
+        let (_, effects) = scheduler.take();
+        let [Effect::Launch(_, launch)] = &effects[..] else { panic!("{effects:?}") };
+
+        scheduler.memory_limits.set(WorkerId(2), reported);
+        let mut result = AttemptResult::new(launch.token, Ending::Succeeded, "");
+        result.output_tail = OUTPUT.into();
+        scheduler.report_result(worker, result, NOW);
+
+        let run = scheduler.state().run(launch.run).unwrap();
+        assert_eq!(run.ending(), Some(Ending::Succeeded));
+        run.result.as_ref().map(|result| result.output.clone())
+    }
+
+    #[test]
+    fn output_is_omitted_only_while_a_member_has_no_room_for_it() {
+        let behind_the_backlog = |offer| Some(MemberMemory { tasks: 0, offer });
+
+        // Members with ample room report nothing, like those of 0.5.0.
+        assert_eq!(stored_output(None).as_deref(), Some(OUTPUT));
+        assert_eq!(stored_output(behind_the_backlog(4)).as_deref(), Some(OUTPUT));
+        assert_eq!(stored_output(behind_the_backlog(3)), None);
     }
 }

@@ -13,7 +13,7 @@ use super::{Change, DroppedRun, GraphRef, JobRecord, JobRuns, State};
 use crate::disk_budget::DiskLimits;
 use crate::finished_spans::Span;
 use crate::run_result::RunResult;
-use crate::tasks::TaskChange;
+use crate::tasks::{Rows, TaskChange, Tasks};
 
 /// Maximum length of a job's lists of runs that two states share. The next change copies them.
 const MAX_SHARED_RUNS: usize = 32;
@@ -102,12 +102,16 @@ impl State {
         }
     }
 
+    /// Applies [`TaskChange::Add`]. A task that `original` has shares its data with that.
+    pub(crate) fn add_tasks(&mut self, rows: &Rows, original: Option<&Tasks>) {
+        if let Some(highest) = self.tasks.add(rows, original) {
+            self.last_run = self.last_run.max(highest);
+        }
+    }
+
     fn change_tasks(&mut self, change: TaskChange) {
         match change {
-            TaskChange::Add { rows } => {
-                self.last_run =
-                    self.tasks.add(&rows).map_or(self.last_run, |run| run.max(self.last_run));
-            }
+            TaskChange::Add { rows } => self.add_tasks(&rows, None),
             TaskChange::Start(job, id) => {
                 self.tasks.start(&job, id).into_iter().for_each(|run| self.add(id, run))
             }

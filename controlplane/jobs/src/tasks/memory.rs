@@ -8,8 +8,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use documents::schedule::JobName;
+use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
+use super::rows::{Row, Rows};
 use super::{TaskError, Tasks, Usage};
 use crate::job_state::lock;
 use crate::state::WorkerId;
@@ -57,6 +59,55 @@ pub struct TaskMemory {
     latest_refusal: Mutex<Refusal>,
 }
 
+/// The counts from which the memory of a table of tasks, or of some of its rows, is estimated.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct TableSize {
+    usage: Usage,
+    outcomes: usize,
+    remembered_ids: usize,
+}
+
+impl TableSize {
+    pub(crate) fn of(tasks: &Tasks) -> Self {
+        Self {
+            usage: tasks.usage(),
+            outcomes: tasks.ids.outcomes.len(),
+            remembered_ids: tasks.ids.remembered_count(),
+        }
+    }
+
+    pub(crate) fn of_rows(rows: &Rows) -> Self {
+        let mut size = Self::default();
+        let (_, rows) = rows.decode();
+
+        for row in rows {
+            match row {
+                Row::Task(_, task) => {
+                    size.usage.tasks += 1;
+                    size.usage.bytes += task.fields().counted_bytes();
+                }
+                Row::Remembered(..) => size.remembered_ids += 1,
+                Row::Outcome(..) => size.outcomes += 1,
+            }
+        }
+        size
+    }
+
+    /// The memory of the tasks, with the outcomes of those that are gone.
+    pub(crate) fn memory(self) -> usize {
+        self.usage.memory() + self.outcome_bytes()
+    }
+
+    fn outcome_bytes(self) -> usize {
+        self.outcomes * OUTCOME_BYTES
+    }
+
+    /// The further memory while all tasks are deleted, or move into a cluster.
+    pub(crate) fn needed_for_change(self) -> usize {
+        self.usage.tasks * CHANGE_BYTES + self.remembered_ids * ID_ENTRY_BYTES
+    }
+}
+
 /// The cause of a refusal of new tasks.
 #[derive(Clone, Debug)]
 pub(crate) struct Refusal {
@@ -85,13 +136,11 @@ impl TaskMemory {
 
     /// Publishes the size of this node's tasks, so that no reader needs their lock.
     pub(crate) fn measure(&self, tasks: &Tasks) {
-        let usage = tasks.usage();
-        let outcomes = tasks.ids.outcomes.len() * OUTCOME_BYTES;
-        let for_change = usage.tasks * CHANGE_BYTES + tasks.ids.remembered_count() * ID_ENTRY_BYTES;
+        let size = TableSize::of(tasks);
 
-        self.held.store((usage.memory() + outcomes) as u64, Relaxed);
-        self.outcomes.store(outcomes as u64, Relaxed);
-        self.needed_for_change.store(for_change as u64, Relaxed);
+        self.held.store(size.memory() as u64, Relaxed);
+        self.outcomes.store(size.outcome_bytes() as u64, Relaxed);
+        self.needed_for_change.store(size.needed_for_change() as u64, Relaxed);
     }
 
     /// The memory of this node's tasks, with the outcomes of those that are gone.
@@ -145,25 +194,29 @@ impl TaskMemory {
     }
 }
 
-/// The memory up to which all tasks may grow on each other member, with the time of its arrival.
+/// What a member reports while its memory is not ample, in bytes.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct MemberMemory {
+    /// The memory of the tasks that it has.
+    pub(crate) tasks: u64,
+    /// The memory by which the state of jobs may grow on it.
+    pub(crate) offer: u64,
+}
+
+/// The memory of each other member, with the time of its report.
 #[derive(Debug, Default)]
-pub(crate) struct MemberLimits(BTreeMap<WorkerId, (u64, Instant)>);
+pub(crate) struct MemberLimits(BTreeMap<WorkerId, (MemberMemory, Instant)>);
 
 impl MemberLimits {
-    pub(crate) fn set(&mut self, node: WorkerId, bytes: Option<u64>) {
-        match bytes {
-            Some(bytes) => self.0.insert(node, (bytes, Instant::now())),
+    pub(crate) fn set(&mut self, node: WorkerId, memory: Option<MemberMemory>) {
+        match memory {
+            Some(memory) => self.0.insert(node, (memory, Instant::now())),
             None => self.0.remove(&node),
         };
     }
 
     /// Checks that tasks which take `used` may grow by `added` on each member.
-    pub(crate) fn admit(
-        &mut self,
-        used: Usage,
-        added: Usage,
-        job: &JobName,
-    ) -> Result<(), TaskError> {
+    pub(crate) fn admit(&self, used: Usage, added: Usage, job: &JobName) -> Result<(), TaskError> {
         let Some(node) = self.lacking_member(used.memory() + added.memory()) else { return Ok(()) };
 
         TASK_MEMORY.count_refusal(Some(job), Some(node));
@@ -172,11 +225,7 @@ impl MemberLimits {
 
     /// Checks that this node and each member have room for `bytes` of a backup, beside the tasks that
     /// take `used`.
-    pub(crate) fn admit_restore(
-        &mut self,
-        used: Usage,
-        bytes: usize,
-    ) -> Result<(), NoRoomToRestore> {
+    pub(crate) fn admit_restore(&self, used: Usage, bytes: usize) -> Result<(), NoRoomToRestore> {
         if bytes == 0 {
             return Ok(());
         }
@@ -188,15 +237,25 @@ impl MemberLimits {
         lacking.map_or(Ok(()), |node| Err(NoRoomToRestore::Member(node)))
     }
 
-    /// Whether this node and each member have room for `bytes` beside the tasks that take `used`.
-    pub(crate) fn have_room(&mut self, used: Usage, bytes: usize) -> bool {
-        self.admit_restore(used, bytes).is_ok()
+    /// Whether this node and each member have room for `bytes`. Tasks that a member has yet to get do
+    /// not count, since they use up its offer long before its memory.
+    pub(crate) fn have_room(&self, bytes: usize) -> bool {
+        let offers = self.current().map(|(_, memory)| memory.offer);
+
+        offers.chain(TASK_MEMORY.offer()).all(|offer| bytes as u64 <= offer)
     }
 
-    fn lacking_member(&mut self, needed: usize) -> Option<WorkerId> {
-        self.0.retain(|_, (_, arrival)| arrival.elapsed() < LIMIT_LIFETIME);
+    /// A member on which all tasks may not grow to `needed` bytes.
+    fn lacking_member(&self, needed: usize) -> Option<WorkerId> {
+        let lacking = self.current().find(|(_, it)| needed as u64 > it.tasks + it.offer);
 
-        self.0.iter().find(|(_, (limit, _))| needed as u64 > *limit).map(|(node, _)| *node)
+        lacking.map(|(node, _)| node)
+    }
+
+    fn current(&self) -> impl Iterator<Item = (WorkerId, MemberMemory)> {
+        let current = self.0.iter().filter(|(_, (_, arrival))| arrival.elapsed() < LIMIT_LIFETIME);
+
+        current.map(|(node, (memory, _))| (*node, *memory))
     }
 }
 
@@ -230,7 +289,9 @@ mod tests {
 
         let in_an_hour = Instant::now() + Duration::from_secs(3_600);
         let mut limits = MemberLimits::default();
-        limits.0.extend([(WorkerId(1), (5_000, in_an_hour)), (small, (1_000, in_an_hour))]);
+        let offering = |offer| MemberMemory { tasks: 800, offer };
+        limits.0.insert(WorkerId(1), (offering(5_000), in_an_hour));
+        limits.0.insert(small, (offering(200), in_an_hour));
 
         assert_eq!(limits.admit(used, added(100), &job), Ok(()));
         assert_eq!(
@@ -238,7 +299,7 @@ mod tests {
             Err(TaskError::MemberOutOfMemory { node: small, used })
         );
 
-        limits.0.insert(small, (1_000, Instant::now() - LIMIT_LIFETIME));
+        limits.0.insert(small, (offering(200), Instant::now() - LIMIT_LIFETIME));
         assert_eq!(limits.admit(used, added(101), &job), Ok(()));
     }
 }

@@ -357,9 +357,11 @@ impl Tasks {
         Some(timestamp(self.outcome(self.run_with_id(job, id)?)?.ended))
     }
 
-    /// Returns the highest number among the rows.
-    pub(crate) fn add(&mut self, rows: &Rows) -> Option<RunId> {
-        let ((job, rows), mut highest) = (rows.decode(), None);
+    /// Returns the highest number among the rows. A task that `original` has shares its data with that.
+    pub(crate) fn add(&mut self, rows: &Rows, original: Option<&Self>) -> Option<RunId> {
+        let (job, rows) = rows.decode();
+        let originals = original.and_then(|original| original.of(job));
+        let mut highest = None;
         let name =
             self.by_job.get_key_value(job).map_or_else(|| job.into(), |(name, _)| name.clone());
         let mut shared_names = BTreeSet::<JobName>::new();
@@ -373,7 +375,12 @@ impl Tasks {
                     }
                     self.ids.outcomes.insert(run, outcome);
                 }
-                Row::Task(run, task) => {
+                Row::Task(run, mut task) => {
+                    let original = originals.and_then(|tasks| tasks.all.get(&run));
+                    if let Some(original) = original.filter(|it| it.packed == task.packed) {
+                        task.packed = original.packed.clone();
+                    }
+
                     let (tasks, fields) =
                         (self.by_job.entry(name.clone()).or_default(), task.fields());
                     id_key(job, fields.id).into_iter().for_each(|key| self.ids.insert(key, run));

@@ -7,6 +7,7 @@ use documents::job_index::Jobs;
 use super::*;
 use crate::state::{Destination, Ending, FencingToken, Phase, State};
 use crate::tasks::NewTask;
+use crate::tasks::memory::MemberMemory;
 
 const NOW: Timestamp = Timestamp::constant(1_800_000_000, 0);
 
@@ -138,7 +139,7 @@ fn a_restore_that_does_not_fit_a_member_continues_once_there_is_room() {
 
     let member = crate::state::WorkerId(2);
     let no_room = NoRoomToRestore::Member(member);
-    new.memory_limits.set(member, Some(0));
+    new.memory_limits.set(member, Some(MemberMemory::default()));
     assert_eq!(restore(&mut new, &pages), Err(no_room.into()));
 
     let step = crate::RunRestoreStep::Unfinished { page: "[]".into() };
