@@ -268,17 +268,17 @@ impl<L: Log + 'static> SchedulerThread<L> {
         self.has_deferred_tasks = false;
         // These clients have gone, or got an error because the scheduler is stalled.
         self.early.retain(|(_, reply)| !reply.has_left());
-        let is_early =
-            || self.began.elapsed() < SETTLED && self.scheduler.reachable() < self.shared.nodes();
-        if !self.scheduler.has_workers() && is_early() {
-            return;
-        }
+        let missing_nodes = self.missing_nodes();
 
         self.disk_limits.set(self.shared.worker(), self.shared.disk.limit());
         self.scheduler.disk_room.limit = self.disk_limits.lowest();
 
         let mut task_bytes = 0;
         for (call, reply) in std::mem::take(&mut self.early) {
+            if awaits_nodes(&call, missing_nodes) {
+                self.early.push((call, reply));
+                continue;
+            }
             if let Some(tasks) = call.new_tasks() {
                 if task_bytes > MAX_TASK_BYTES_PER_COMMIT {
                     self.has_deferred_tasks = true;
@@ -307,6 +307,14 @@ impl<L: Log + 'static> SchedulerThread<L> {
             self.replies.push(Box::new(move || _ = reply.send(answered)));
         }
         self.report_disk_refusals();
+    }
+
+    /// The number of nodes for whose first heartbeats a new scheduler still waits.
+    fn missing_nodes(&self) -> usize {
+        if self.scheduler.has_workers() || self.began.elapsed() >= SETTLED {
+            return 0;
+        }
+        self.shared.nodes().saturating_sub(self.scheduler.reachable())
     }
 
     /// Forgets the limits of removed members, and stores the others for the next scheduler.
@@ -417,6 +425,12 @@ fn batch_interval(changes: usize) -> Duration {
         .min(MAX_BATCH_INTERVAL)
 }
 
+/// Whether a call waits for the first heartbeats of `missing_nodes`. New tasks need no worker, only the
+/// members' limits, so they do not wait for the last one: that is usually the stopped predecessor.
+fn awaits_nodes(call: &SchedulerCall, missing_nodes: usize) -> bool {
+    missing_nodes > usize::from(call.new_tasks().is_some())
+}
+
 /// The name of the job that the request starts, if any.
 fn started_job(call: &SchedulerCall) -> Option<&str> {
     match call.request()? {
@@ -518,4 +532,45 @@ fn attempt_list(scheduler: &Scheduler, id: RunId) -> Result<AttemptList, JobErro
         .filter(|it| !it.output.is_empty())
         .map(|it| (it.output.clone(), it.omitted));
     Ok(AttemptList { count, is_over: run.ending().is_some(), workers, output_tail })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Change, ServiceOptions, State};
+
+    struct NoLog;
+
+    impl Log for NoLog {
+        fn propose(&mut self, _: &[Change]) -> Result<(), LogError> {
+            Ok(())
+        }
+
+        fn shorten(&mut self, _: &State) -> Result<(), LogError> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn new_tasks_do_not_wait_for_the_last_missing_node() {
+        let text = "apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {name: a}\n\
+            spec: {http: {url: 'http://a/'}}\n";
+        let jobs = documents::load_text("a.yaml", text, 1).unwrap().jobs;
+        let now = Timestamp::UNIX_EPOCH;
+        let scheduler = Scheduler::new(State::default(), jobs, 1, now);
+        let shared = JobState::new(ServiceOptions::for_tests());
+        let mut thread = SchedulerThread::new(scheduler, NoLog, shared.into(), 2);
+        thread.began += Duration::from_secs(3_600);
+
+        let enqueue = SchedulerCall::EnqueueEach("a".into(), [NewTask::default()].into());
+        let _responses = [SchedulerCall::Workers, enqueue].map(|call| {
+            let (reply, response) = oneshot::channel();
+            thread.take(Input::Ask(call, Caller::new(reply, Arc::default())), now);
+            response
+        });
+        thread.answer_early(now);
+
+        assert_eq!(thread.scheduler.state().tasks().usage().tasks, 1);
+        assert!(matches!(thread.early[..], [(SchedulerCall::Workers, _)]));
+    }
 }
