@@ -16,6 +16,7 @@ use driver::{Owner, Waker};
 use host_info::memory::MemoryReading;
 use jobs::TASK_MEMORY;
 use shards::settings::Settings;
+use store::EvictionPolicy;
 use store::journal::LONGEST_ELEMENT;
 
 use crate::node::startup::shard_threads::ShardThreads;
@@ -233,6 +234,13 @@ impl Watch {
         self.shards.iter().map(|shard| read(shard)).sum()
     }
 
+    fn evicts(&self) -> bool {
+        let settings = self.settings.subscribe();
+        let settings = settings.get();
+
+        settings.maxmemory > 0 && settings.policy != EvictionPolicy::NoEviction
+    }
+
     fn clients(&self) -> u64 {
         let clients = &self.shards[0].clients;
 
@@ -262,6 +270,7 @@ impl Watch {
             redis_clients: held.redis_clients,
             wanted: self.shards[0].memory_pressure.take_wanted_room(),
             task_reserve: self.task_reserve.bytes(),
+            tasks: if self.evicts() { TASK_MEMORY.held() } else { 0 },
         };
         let limits = self.policy.decide(&sample);
         let old = std::mem::replace(&mut self.limits, limits);
@@ -274,7 +283,10 @@ impl Watch {
         self.shards[0].response_cache.set_ceiling(page_ceiling as usize);
 
         let shards = self.shards.len();
+        let must_evict =
+            (1..old.key_ceiling.min(sample.limited_keys)).contains(&limits.key_ceiling);
         if sample.wanted > 0
+            || must_evict
             || held.pages > page_ceiling
             || must_wake(old.redis_clients, limits.redis_clients, held.redis_clients, shards)
         {

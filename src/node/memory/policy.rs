@@ -40,6 +40,8 @@ pub(super) struct Sample {
     pub(super) wanted: u64,
     /// The bytes of the [`TaskReserve`].
     pub(super) task_reserve: u64,
+    /// The memory of tasks and their outcomes beside a cache that evicts; 0 beside any other.
+    pub(super) tasks: u64,
 }
 
 /// What earlier samples have left.
@@ -75,9 +77,11 @@ impl Policy {
         let left = sample.caches.saturating_add_signed(room.above(Need::Keys));
         let previous = self.limits.key_ceiling;
 
-        // A cache that evicts also makes way for tasks that have outgrown their room.
+        // A cache that evicts also makes way for tasks that have outgrown their room. They cannot wait
+        // for that like a write, so it keeps a unit free for new ones.
+        let has_many_tasks = sample.tasks >= room.unit && sample.caches == 0;
         let needed = wanted + sample.task_reserve.saturating_sub(sample.caches);
-        if needed > 0 && room.above(Need::Buffer) < needed as i64 {
+        if (needed > 0 || has_many_tasks) && room.above(Need::Buffer) < needed as i64 {
             let step = (room.unit + wanted) / SHEDDING_DIVISOR;
             let lowered = limited_keys.saturating_sub(step).max(1);
             return if previous > 0 { lowered.min(previous) } else { lowered };
@@ -198,6 +202,7 @@ mod tests {
             redis_clients: 0,
             wanted: 0,
             task_reserve: 0,
+            tasks: 0,
         }
     }
 
@@ -269,6 +274,16 @@ mod tests {
 
         assert!(ceiling(900, 950) < 900 * MB);
         assert!(ceiling(880, 930) > 880 * MB);
+    }
+
+    #[test]
+    fn it_keeps_a_unit_free_for_tasks_that_need_no_reserve() {
+        let sheds = |tasks, used| {
+            let sample = Sample { tasks: tasks * MB, ..sample(900, used) };
+            Policy::default().decide(&sample).key_ceiling < 900 * MB
+        };
+
+        assert_eq!([sheds(15, 965), sheds(15, 955), sheds(5, 965)], [true, false, false]);
     }
 
     #[test]
