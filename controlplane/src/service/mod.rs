@@ -514,9 +514,10 @@ mod tests {
     use crate::api::AdminToken;
     use crate::cluster::Saved;
     use base::file::{FileHeader, FileKind, NodeId, Position};
+    use base::room::{self, Room};
     use base::time::UnixMs;
     use documents::resources::SourceText;
-    use jobs::{Offer, ServiceOptions};
+    use jobs::{JobQueries, JobRequest, Offer, ServiceOptions};
     use raft::peer::Identity;
 
     /// A data path that serves nothing.
@@ -580,6 +581,40 @@ mod tests {
             }
             std::thread::sleep(Duration::from_millis(50));
         }
+    }
+
+    #[test]
+    fn a_node_without_room_for_its_history_bootstraps_no_cluster() {
+        fn full() -> Option<Room> {
+            Some(Room { free: 0, unit: 2 << 20, has_mostly_keys: true, kept_for_copies: 0 })
+        }
+
+        let path = std::env::temp_dir().join(format!("corelane-history-{}", random()));
+        create_data_directory(&path);
+        let address = "127.0.0.1:0".parse().ok();
+        let node = Arc::new(control(&path, PeerOptions { address, ..PeerOptions::default() }));
+
+        let items: Vec<String> = (0..200).map(|item| item.to_string()).collect();
+        let text = format!(
+            "apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {{name: a}}\n\
+             spec: {{http: {{url: 'http://a/'}}, withItems: {items:?}}}\n"
+        );
+        node.jobs.begin(documents::load_text("a.yaml", &text, 1).unwrap().jobs, 0).unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let queries = JobQueries::new(&node.jobs);
+        let request = JobRequest::Queue { job: "a".into(), parameters: Default::default() };
+        assert_eq!(runtime.block_on(queries.act(request, None)).unwrap().len(), 200);
+
+        let writer = Writer::default();
+        let refusal = room::with_source(full, || node.invite(&writer)).unwrap_err();
+        assert!(refusal.to_string().contains("needs 1 MiB of free memory"), "{refusal}");
+        assert!(node.cluster.get().is_none());
+
+        eventually(|| node.invite(&writer));
+
+        node.jobs.close(|| false);
+        node.release();
+        std::fs::remove_dir_all(path).unwrap();
     }
 
     /// In tests, a change of a few kilobytes already takes several Raft entries.

@@ -33,6 +33,15 @@ const KEEP: Duration = Duration::from_secs(2);
 const PROXY_ONLY_ALONE: &str =
     "--proxy-only: the node needs a cluster to join; add --join or --initial-peers";
 
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "this node needs {mebibytes} MiB of free memory to move its documents and history into a cluster; \
+     see `corelane status --budgets`"
+)]
+struct NoRoomToBootstrap {
+    mebibytes: usize,
+}
+
 /// The command-line options for joining or forming a cluster.
 #[derive(Clone, Debug, Default)]
 pub struct PeerOptions {
@@ -213,7 +222,8 @@ impl ControlPlane {
             let directory =
                 self.home.directory().map_err(|reason| WriteError::Refused(reason.into()))?;
             self.check_room_to_bootstrap(directory)
-                .and_then(|()| self.listen())
+                .map_err(|error| WriteError::Refused(error.to_string()))?;
+            self.listen()
                 .and_then(|listener| self.found(directory, listener))
                 .map_err(WriteError::Refused)?;
         }
@@ -252,7 +262,7 @@ impl ControlPlane {
 
     /// The documents and the history of jobs each enter a new cluster as one entry of its logs. The
     /// outcomes of tasks are scattered over the heap, so their old memory is no help.
-    fn check_room_to_bootstrap(&self, directory: &Path) -> Result<(), String> {
+    fn check_room_to_bootstrap(&self, directory: &Path) -> Result<(), NoRoomToBootstrap> {
         /// An entry is in memory decoded, encoded, and in the buffers of the log.
         const COPIES: u64 = 6;
 
@@ -263,11 +273,7 @@ impl ControlPlane {
             return Ok(());
         }
 
-        Err(format!(
-            "this node needs {} MiB of free memory to move its documents and history into a cluster; \
-             see `corelane status --budgets`",
-            bytes.div_ceil(1 << 20)
-        ))
+        Err(NoRoomToBootstrap { mebibytes: bytes.div_ceil(1 << 20) })
     }
 
     pub(super) fn listen(&self) -> Result<TcpListener, String> {
