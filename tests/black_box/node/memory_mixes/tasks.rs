@@ -160,8 +160,9 @@ fn a_full_member_catches_up_and_follows_more_tasks_than_it_has_room_for() {
         let applied = run_with(first.node.admin, &["apply", "-f", "-"], &jobs);
         assert!(!applied.good && applied.err.contains("node 2 has no memory"), "{applied:?}");
 
+        // More than the log of the backlog, which a slow member may still have held while keys filled it.
         others[0].kill();
-        enqueue(&first, CHURN, 20);
+        enqueue(&first, CHURN, 32);
         others[0].start_again();
         others[0].expect("the member reports that the tasks have outgrown it", || {
             run_with(others[0].node.admin, &["status"], "").out.contains("has no memory left")
