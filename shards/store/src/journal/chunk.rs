@@ -9,12 +9,16 @@
 use std::ops::Range;
 
 use base::ids::{DbId, SlotId};
+use base::time::UnixMs;
 
 use super::part::{count_strings, take_string};
 use super::record::{CollectionHead, begin, finish};
-use super::{Bytes, LongString, Part, PartLog, Record, put_string};
+use super::{Bytes, LONGEST_ELEMENT, LongString, Part, PartLog, Record, put_string};
 use crate::store::types::stream::{StreamId, StreamOp};
 use crate::store::{End, StoredCollection, WrittenPrefix, export_sketch};
+
+/// Size of the items after which a chunk ends early, since a snapshot asks for the room of one element only.
+const MAX_UNCHECKED_BYTES: usize = 256 << 10;
 
 /// Progress of writing one collection in chunks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -67,8 +71,47 @@ pub(crate) fn encode_chunk(
     } else {
         begin(out, part, db, slot, key)
     };
+
+    // The items may be far longer than those from which the caller has derived `count`.
+    let max_len = out.len() + MAX_UNCHECKED_BYTES.max(key.len());
+    let is_divisible =
+        !matches!(collection, StoredCollection::Sketch(..) | StoredCollection::Json(_));
+    let max_items =
+        if is_divisible { LONGEST_ELEMENT.items_within(MAX_UNCHECKED_BYTES) } else { count };
+
     let mut expiring = Vec::new();
-    let next = match collection {
+    let mut next = progress;
+    let mut left = count;
+    loop {
+        let items = left.min(max_items);
+        next = encode_items(collection, next, items, out, &mut expiring);
+        left -= items;
+
+        if left == 0 || next == Progress::Done || out.len() >= max_len {
+            break;
+        }
+    }
+
+    finish(out, start);
+    let mut log = PartLog { out, db, slot, key, changes: &mut 0, last: None };
+    for (field, at) in expiring {
+        log.note(Part::FieldsExpire, |out| {
+            out.extend_from_slice(&at.0.to_le_bytes());
+            put_string(out, field);
+        });
+    }
+    next
+}
+
+/// Appends about `count` items to the open record, and lists the hash fields among them that expire.
+fn encode_items<'a>(
+    collection: &'a StoredCollection<'_>,
+    progress: Progress,
+    count: usize,
+    out: &mut Vec<u8>,
+    expiring: &mut Vec<(&'a [u8], UnixMs)>,
+) -> Progress {
+    match collection {
         StoredCollection::Hash(hash) => {
             let next = hash.scan(progress.cursor(), count, |field, value| {
                 put_string(out, field);
@@ -85,7 +128,7 @@ pub(crate) fn encode_chunk(
             )
         }
         StoredCollection::SortedSet(set) => {
-            Progress::after_scan(set.scan(progress.cursor(), count, |member, score| {
+            Progress::after_scan(set.export(progress.cursor(), count, |member, score| {
                 out.extend_from_slice(&score.to_le_bytes());
                 put_string(out, member);
             }))
@@ -110,19 +153,11 @@ pub(crate) fn encode_chunk(
         }),
         StoredCollection::Stream(view) => {
             let cursor = if let Progress::Stream(id) = progress { Some(id) } else { None };
-            let next = view.stream().export(cursor, count, &mut |op| op.encode(out));
+            // The export includes the entry at which it ends.
+            let next = view.stream().export(cursor, count - 1, &mut |op| op.encode(out));
             next.map_or(Progress::Done, Progress::Stream)
         }
-    };
-    finish(out, start);
-    let mut log = PartLog { out, db, slot, key, changes: &mut 0, last: None };
-    for (field, at) in expiring {
-        log.note(Part::FieldsExpire, |out| {
-            out.extend_from_slice(&at.0.to_le_bytes());
-            put_string(out, field);
-        });
     }
-    next
 }
 
 /// Appends up to `max_bytes` more of a long string, and returns the new progress.

@@ -59,6 +59,11 @@ impl LongestElement {
         affordable_copies(self.element_bytes(), max)
     }
 
+    /// How many elements certainly fit into `bytes`, but at least one. Any number if nothing limits the memory.
+    pub(super) fn items_within(&self, bytes: usize) -> usize {
+        room::current().map_or(usize::MAX, |_| (bytes / self.element_bytes().max(1)).max(1))
+    }
+
     /// Forgets elements that must have been removed, since all keys together take only `key_bytes`.
     pub fn limit_to(&self, key_bytes: usize) {
         self.recent.fetch_min(key_bytes, Relaxed);
@@ -70,6 +75,14 @@ impl LongestElement {
         // The shards share this cache line, so it is rarely written.
         if len > self.recent.load(Relaxed) {
             self.recent.fetch_max(len, Relaxed);
+        }
+    }
+
+    /// Notes the length of a stream's entry, which is one element with all its fields.
+    #[inline]
+    pub(crate) fn note_entry(&self, len: usize) {
+        if len >= usize::from(u8::MAX) {
+            self.note(len);
         }
     }
 

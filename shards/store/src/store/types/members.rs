@@ -178,23 +178,46 @@ impl Members {
         &'a self,
         cursor: u64,
         count: usize,
+        visit: impl FnMut(&'a [u8], f64),
+    ) -> u64 {
+        let first = cursor.saturating_mul(PAGE.into());
+        let ids = count.div_ceil(PAGE as usize).saturating_mul(PAGE as usize);
+
+        self.scan_ids(first, ids, visit) / u64::from(PAGE)
+    }
+
+    /// Visits the members of exactly `count` IDs from `first`. Returns the next ID, or 0 at the end.
+    pub(in crate::store) fn scan_ids<'a>(
+        &'a self,
+        first: u64,
+        count: usize,
         mut visit: impl FnMut(&'a [u8], f64),
     ) -> u64 {
-        let pages = u64::from(self.pages);
-        let last = cursor.saturating_add(count.div_ceil(PAGE as usize) as u64);
-        for page in cursor..last.min(pages) {
-            let (page, mut at) = (self.page(page as u32 * PAGE), 0);
+        let all = u64::from(self.pages * PAGE);
+        let last = first.saturating_add(count as u64).min(all);
+        if first >= last {
+            return if last < all { last } else { 0 };
+        }
+
+        let ids = first as u32..last as u32;
+        for page_start in (ids.start - ids.start % PAGE..ids.end).step_by(PAGE as usize) {
+            let page = self.page(page_start);
+            let mut id = page_start;
+            let mut at = 0;
+
             while at < page.len() {
                 pace::item();
                 let (member, end) = string(page, at);
-                if !member.is_empty() {
+                if !member.is_empty() && ids.contains(&id) {
                     let (score, name) = decode(member);
                     visit(name, score);
                 }
+
+                id += 1;
                 at = end;
             }
         }
-        if last < pages { last } else { 0 }
+        if last < all { last } else { 0 }
     }
 
     /// Frees one page. Returns `false` when nothing is left.

@@ -387,6 +387,15 @@ impl<'a> View<'a, SortedSet> {
         });
     }
 
+    /// Like [`Self::scan`], with cursors of its own. It visits at most `count` members of a large set, since
+    /// a snapshot may have room for only one.
+    pub(crate) fn export(self, cursor: u64, count: usize, visit: impl FnMut(&'a [u8], f64)) -> u64 {
+        match self.value.0 {
+            FormRef::Large(large) => large.members.scan_ids(cursor, count, visit),
+            FormRef::Small { .. } => self.scan(cursor, count, visit),
+        }
+    }
+
     /// Visits about `count` members from `cursor`, and returns the next cursor; 0 is both start and
     /// end. A member that exists throughout is visited once. A small set is scanned in one call.
     pub fn scan(self, cursor: u64, count: usize, mut visit: impl FnMut(&'a [u8], f64)) -> u64 {

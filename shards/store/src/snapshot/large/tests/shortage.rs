@@ -6,6 +6,7 @@ use super::*;
 use crate::journal::Records;
 use crate::snapshot::write_pause::STEP_TIMEOUT;
 use crate::snapshot::{expire_write_pause, pauses_writes, take_abandoned_pause};
+use crate::store::Key;
 
 fn full() -> Option<Room> {
     Some(Room { free: 0, unit: 1, has_mostly_keys: true, kept_for_copies: 0 })
@@ -151,4 +152,56 @@ fn a_long_name_is_not_repeated_for_each_element() {
 
     shard.finish_snapshot();
     assert!(shard.restart(1) == content(&shard.store));
+}
+
+#[test]
+fn a_step_copies_one_long_element_even_if_there_is_room_for_more() {
+    const ELEMENT_BYTES: usize = 300_000;
+
+    let roomy = || Some(Room { free: 1 << 30, ..full()? });
+    let elements = || (1..=5).map(|number| (number, vec![number; ELEMENT_BYTES]));
+    let fills: [&dyn Fn(&mut Store, Key<'_>); 4] = [
+        &|store, key| {
+            let fill = |list: &mut Change<'_, List>| {
+                elements().for_each(|(_, element)| list.push(End::Left, &element));
+            };
+            store.change(DbId(0), key, &Packing::default(), NOW, fill).unwrap();
+        },
+        &|store, key| {
+            let fill = |set: &mut Change<'_, SortedSet>| {
+                elements().for_each(|(score, member)| _ = set.set(&member, score.into()));
+            };
+            store.change(DbId(0), key, &Packing::default(), NOW, fill).unwrap();
+        },
+        &|store, key| {
+            let fill = |hash: &mut Change<'_, Hash>| {
+                elements().for_each(|(field, value)| _ = hash.set(&[field], &value, Expiry::Never));
+            };
+            store.change(DbId(0), key, &Packing::default(), NOW, fill).unwrap();
+        },
+        &|store, key| {
+            let fill = |stream: &mut Change<'_, Stream>| {
+                for (ms, fields) in elements() {
+                    stream.append(StreamId { ms: ms.into(), seq: 0 }, fields.chunks(1_000));
+                }
+            };
+            store.change(DbId(0), key, &Packing::default(), NOW, fill).unwrap();
+        },
+    ];
+
+    for fill in fills {
+        let attempt = || {
+            let mut shard = Shard::new();
+            let key = shard.store.hasher().key(b"key");
+            fill(&mut shard.store, key);
+            shard.end_turn();
+
+            room::with_source(roomy, || shard.finish_snapshot());
+            (shard.longest < 2 * ELEMENT_BYTES).then_some(shard)
+        };
+
+        // Other tests of this process complete snapshots, which resets its longest element.
+        let shard = (0..100).find_map(|_| attempt()).expect("a step ends after one element");
+        assert!(shard.restart(1) == content(&shard.store));
+    }
 }

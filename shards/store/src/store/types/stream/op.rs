@@ -2,7 +2,7 @@
 //!
 //! docs/internals/storage-format.md describes the bytes.
 
-use crate::journal::{Bytes, put_string, string_bytes, take_string};
+use crate::journal::{Bytes, LONGEST_ELEMENT, put_string, string_bytes, take_string};
 use crate::pace;
 
 use super::{
@@ -64,6 +64,8 @@ pub(super) fn encode_append<'a>(
     strings: impl Iterator<Item = &'a [u8]> + Clone,
 ) {
     let len: usize = strings.clone().map(string_bytes).sum();
+    LONGEST_ELEMENT.note_entry(len);
+
     put(out, 1, &[id.ms, id.seq, len as u64], &[]);
     strings.for_each(|string| put_string(out, string));
 }
@@ -112,7 +114,10 @@ impl<'a> StreamOp<'a> {
         let op = match items.u8()? {
             1 => {
                 let (id, len) = (take_id(items)?, usize::try_from(items.u64()?).ok()?);
-                return Some(Self::Append(StreamEntry { id, names: &[], body: items.take(len)? }));
+                let body = items.take(len)?;
+
+                LONGEST_ELEMENT.note_entry(len);
+                return Some(Self::Append(StreamEntry { id, names: &[], body }));
             }
             2 => return take_id(items).map(Self::Delete),
             3 => return take_id(items).map(Self::Trim),
