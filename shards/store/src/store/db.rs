@@ -586,7 +586,7 @@ impl Db {
         if is_empty {
             self.remove_found(at, found);
         }
-        (Due::Parts(parts), found.ptr)
+        (if parts == 0 { Due::Nothing } else { Due::Parts(parts) }, found.ptr)
     }
 
     /// Removes the entry at `ptr` if it still exists and has expired, or else its expired hash

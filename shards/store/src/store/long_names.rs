@@ -74,7 +74,9 @@ mod tests {
     use base::time::{Nanos, Now, UnixMs};
 
     use super::*;
-    use crate::store::{Eviction, EvictionPolicy, Expiry, NewValue, StoreConfig};
+    use crate::store::{
+        Change, Eviction, EvictionPolicy, Expiry, Hash, NewValue, NextTick, Packing, StoreConfig,
+    };
 
     const NAME_BYTES: usize = 100_000;
 
@@ -115,6 +117,25 @@ mod tests {
             assert_eq!(store.len(DbId(0)), left);
             assert_eq!(store.take_changes().len(), 1);
         }
+    }
+
+    #[test]
+    fn a_field_with_a_long_name_expires_once_its_copies_fit() {
+        let mut store = Store::new(StoreConfig { databases: 1, seed: 7, stats: Arc::default() });
+        let key = store.hasher().key(b"hash");
+        let fill = |hash: &mut Change<'_, Hash>| {
+            hash.set(&vec![b'f'; 5 * NAME_BYTES], b"v", Expiry::At(UnixMs(2_000)))
+        };
+        store.change(DbId(0), key, &Packing::default(), at_ms(1_000), fill).unwrap();
+
+        room::with_source(room_for_one_removal, || {
+            let is_waiting = (0..1_000).any(|_| store.tick(at_ms(3_000), 256) != NextTick::Soon);
+            assert!(is_waiting, "expiry does not spin");
+        });
+        assert_eq!(store.len(DbId(0)), 1);
+
+        (0..10).for_each(|_| _ = store.tick(at_ms(4_000), 256));
+        assert_eq!(store.len(DbId(0)), 0);
     }
 
     #[test]

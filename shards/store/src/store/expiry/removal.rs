@@ -119,6 +119,11 @@ impl Store {
         if let Due::Parts(count) = due {
             *budget = budget.saturating_sub(count);
         }
+
+        // A field that is due has lacked the room for the copies of its name.
+        if due == Due::Nothing && next.is_some_and(|at| at <= now) {
+            return Some(UnixMs(pace.now.0 + NO_ROOM_DELAY_MS));
+        }
         next
     }
 

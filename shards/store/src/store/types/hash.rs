@@ -7,6 +7,7 @@
 
 #![forbid(unsafe_code)]
 
+use base::room::{self, Need};
 use base::time::UnixMs;
 
 use super::extended_hash::{self, ExtendedHash};
@@ -22,7 +23,9 @@ use crate::store::{Change, Expiry, Hasher, Packing, View};
 /// Maximum expired fields removed in one step.
 const MAX_EXPIRED: usize = 256;
 /// The length of their names at which a step ends, since the journal copies them without asking.
-const MAX_EXPIRED_BYTES: usize = base::room::STEP_BYTES;
+const MAX_EXPIRED_BYTES: usize = room::STEP_BYTES;
+/// The copies of an expired field's name: in the list of names, in the journal, and two for the replicas.
+const EXPIRED_NAME_COPIES: usize = 4;
 
 /// The layout of a small hash that is stored inside its key's entry: alternating fields and values.
 #[derive(Clone, Debug)]
@@ -182,7 +185,7 @@ impl Hash {
     }
 
     /// Removes a bounded number of expired fields, appends their names to `names`, and returns the
-    /// count.
+    /// count. A field with a long name stays while the node has no room for the copies of that.
     pub(in crate::store) fn expire(
         &mut self,
         hasher: &Hasher,
@@ -207,6 +210,10 @@ impl Hash {
             let due = view.before(Edge::Score { score: now.0 as f64, behind: true });
             let max_len = names.len() + MAX_EXPIRED_BYTES;
             view.walk(0..due.min(MAX_EXPIRED), false, |field, _| {
+                if !claim_for_expiry(field) {
+                    return false;
+                }
+
                 crate::journal::put_string(names, field);
                 large.fields.remove(hasher, field);
                 removed += 1;
@@ -219,6 +226,11 @@ impl Hash {
         }
         removed
     }
+}
+
+fn claim_for_expiry(field: &[u8]) -> bool {
+    field.len() < MAX_EXPIRED_BYTES
+        || room::with_reserve(|| room::raise_claim(Need::Work, EXPIRED_NAME_COPIES * field.len()))
 }
 
 /// Converts a score in the sorted set of field expiries back to a timestamp. Saturates, because the
