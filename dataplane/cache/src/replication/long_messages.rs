@@ -7,8 +7,8 @@ use replication::{Offset, Replicator, millis};
 use shards::room;
 use shards::time::Nanos;
 
-use super::links::Links;
 use super::memory_guard::BlockReason;
+use super::session::Resources;
 
 /// Size up to which the node's reserve has room for a message and its copy.
 const SHORT_BYTES: usize = 512 << 10;
@@ -31,23 +31,28 @@ impl LongMessages {
     pub(super) fn check(
         &mut self,
         replicator: &mut Replicator,
-        links: &mut Links,
+        resources: &mut Resources,
         foreign_bytes: u64,
         now: Nanos,
     ) -> Option<BlockReason> {
-        let (bytes, sender) = links.longest_incoming()?;
-        if bytes <= SHORT_BYTES || fits(bytes) {
+        let Resources { links, stores, .. } = resources;
+        let (bytes, sender) = links.longest_incoming().filter(|(bytes, _)| *bytes > SHORT_BYTES)?;
+
+        // The shards have yet to store earlier writes. A resync, which a rejection would end, leaves
+        // room for those anyway.
+        let progress = replicator.progress();
+        let unapplied = || progress.offset.map_or(0, |_| stores.unapplied_bytes() as usize);
+        if fits(bytes + unapplied()) {
             return None;
         }
 
         replicator.drop_backlog();
         driver::trim::trim_heap();
-        if fits(bytes) {
+        if fits(bytes + unapplied()) {
             return None;
         }
 
         links.reject_incoming(sender);
-        let progress = replicator.progress();
         let is_foreign = foreign_bytes >= bytes as u64 / 2;
 
         let Some(offset) = progress.offset else {

@@ -198,8 +198,8 @@ impl MemoryGuard {
         pressure.set_replica_ceiling(ceiling);
         resources.stores.shared.confirmed_by_replicas.room.set(bound.map(|room| room.free));
 
-        let links = &mut resources.links;
-        let blocked_by = self.long_messages.check(replicator, links, pressure.foreign_bytes(), now);
+        let blocked_by =
+            self.long_messages.check(replicator, resources, pressure.foreign_bytes(), now);
 
         let exhausted_since = self.exhausted_since.take();
         let has_left = std::mem::take(&mut self.is_leaving) && !replicator.is_listed();
