@@ -2,6 +2,7 @@
 
 #![forbid(unsafe_code)]
 
+use base::room::STEP_BYTES;
 use store::notify::EventClass;
 use store::number;
 use store::sketch::Probes;
@@ -10,6 +11,7 @@ use store::{Bloom, Change, MAX_SKETCH_BYTES};
 
 use super::options::{is, require};
 use crate::command::key_room::KeyRoom;
+use crate::command::record_cost::RecordCost;
 use crate::command::working_memory::ask;
 use crate::command::{CommandError, Context};
 use crate::reply::{Protocol, Reply};
@@ -98,12 +100,38 @@ pub(crate) fn reserve(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
+/// Asks for the room of one command's records as they grow. With a tiny error rate, an item has a
+/// thousand bytes to write.
+struct RecordBudget {
+    cost: RecordCost,
+    records: usize,
+    payload_bytes: usize,
+}
+
+impl RecordBudget {
+    /// The offset, length and value of one byte in a record.
+    const WRITE_BYTES: usize = 6;
+
+    /// Asks for the record of an item that changes `writes` bytes.
+    fn add(&mut self, writes: usize, reply: &Reply) -> Done {
+        let payload_bytes = self.payload_bytes + writes * Self::WRITE_BYTES;
+        if payload_bytes / STEP_BYTES > self.payload_bytes / STEP_BYTES {
+            self.cost.ask(self.records + 1, payload_bytes + STEP_BYTES, reply)?;
+        }
+
+        self.records += 1;
+        self.payload_bytes = payload_bytes;
+        Ok(())
+    }
+}
+
 /// Adds an item. Returns `false` if the filter probably contained it already.
 fn add_item(
     bloom: &mut Change<'_, Bloom>,
     item: &[u8],
     max_bytes: usize,
     key_room: KeyRoom,
+    ask_to_record: impl FnOnce(usize) -> Done,
 ) -> Result<bool, CommandError> {
     let (item, filter) = (Probes::of(item), Filter::open(bloom.buffer()).ok_or(INCOMPLETE)?);
     if filter.contains(item) {
@@ -115,6 +143,8 @@ fn add_item(
     }
     let mut writes = Vec::with_capacity(16);
     Filter::open(bloom.buffer()).ok_or(INCOMPLETE)?.insert(item, &mut writes);
+    ask_to_record(writes.len())?;
+
     bloom.write(&writes);
     Ok(true)
 }
@@ -124,6 +154,7 @@ fn add_item(
 fn add_items(c: &mut Context<'_>, first: usize, options: Option<Options>) -> Done {
     let (key, args, max_bytes, name) = (c.key(1), *c.args, max_bytes(c), c.spec.name);
     let key_room = c.key_room();
+    let mut budget = RecordBudget { cost: RecordCost::new(c, key), records: 0, payload_bytes: 0 };
 
     let has_changed = c.change_and_reply(key, |bloom: &mut Change<'_, Bloom>, reply| {
         if bloom.buffer().is_empty() {
@@ -136,7 +167,7 @@ fn add_items(c: &mut Context<'_>, first: usize, options: Option<Options>) -> Don
             reply.array(args.len() - first);
         }
         for item in args.from(first) {
-            match add_item(bloom, item, max_bytes, key_room) {
+            match add_item(bloom, item, max_bytes, key_room, |writes| budget.add(writes, reply)) {
                 Ok(is_new) => {
                     has_changed |= is_new;
                     boolean(reply, is_new);
