@@ -278,7 +278,8 @@ impl<D: Driver> SharedFront<D> {
         let cpu_before = self.driver.borrow().cpu_time();
         let began = self.driver.borrow().now();
         pauses.has_paused = true;
-        let events = self.run_round(pauses, began).unwrap_or_else(|error| {
+        let round = room::beside_claim(|| self.run_round(pauses, began));
+        let events = round.unwrap_or_else(|error| {
             pauses.error = Some(error);
             0
         });

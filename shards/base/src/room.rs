@@ -31,12 +31,16 @@ pub type Trim = fn();
 static SOURCE: OnceLock<Source> = OnceLock::new();
 static REFRESH: OnceLock<Refresh> = OnceLock::new();
 static TRIM: OnceLock<Trim> = OnceLock::new();
-/// The sum of the [`claim`]s of all threads, and of all [`Reservation`]s.
+/// The sum of the [`claim`]s of all threads, of all [`Reservation`]s and of all [`PendingBytes`].
 static CLAIMED: AtomicUsize = AtomicUsize::new(0);
+/// The sum of all [`PendingBytes`].
+static PENDING: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
     static OWN_SOURCE: Cell<Option<Source>> = const { Cell::new(None) };
     static OWN_CLAIM: Cell<usize> = const { Cell::new(0) };
+    /// The [`PendingBytes`] that this thread has added, less those that it has dropped.
+    static OWN_PENDING: Cell<isize> = const { Cell::new(0) };
     static MAY_USE_RESERVE: Cell<bool> = const { Cell::new(false) };
     /// The bytes that [`take`] may still grant without a question.
     static CREDIT: Cell<usize> = const { Cell::new(0) };
@@ -174,19 +178,29 @@ pub fn left(need: Need) -> usize {
         return left;
     }
 
-    // Nor can a claim take the reserve, on which a script that has written relies.
-    left.saturating_sub(claimed_elsewhere()).max(left.min(reserve as usize))
+    // Nor can a claim take the reserve, on which a script that has written relies. Pending bytes can.
+    let reserve_left = left.saturating_sub(pending()).min(reserve as usize);
+
+    left.saturating_sub(claimed_elsewhere()).max(reserve_left)
+}
+
+/// The tests of other crates run side by side, each with a memory of its own.
+fn is_isolated() -> bool {
+    OWN_SOURCE.get().is_some() && !cfg!(test)
+}
+
+fn pending() -> usize {
+    if is_isolated() { OWN_PENDING.get().max(0).unsigned_abs() } else { PENDING.load(SeqCst) }
 }
 
 fn usable_reserve(room: Room) -> u64 {
     if MAY_USE_RESERVE.get() { room.unit / 2 } else { 0 }
 }
 
-/// The claims of other threads, and all reservations.
+/// The claims of other threads, all reservations, and all pending bytes.
 pub(crate) fn claimed_elsewhere() -> usize {
-    // The tests of other crates run side by side, each with a memory of its own.
-    if OWN_SOURCE.get().is_some() && !cfg!(test) {
-        return 0;
+    if is_isolated() {
+        return pending();
     }
 
     CLAIMED.load(SeqCst).saturating_sub(OWN_CLAIM.get())
@@ -207,6 +221,12 @@ pub fn has(need: Need, bytes: usize) -> bool {
         audit::granted(bytes);
     }
     left_bytes > bytes
+}
+
+/// Whether `bytes` more leave the last unit free. Claims do not count, since they count twice once they
+/// are allocated.
+pub fn leaves_last_unit(bytes: usize) -> bool {
+    current().is_none_or(|room| bytes.saturating_add(pending()) as u64 + room.unit <= room.free)
 }
 
 /// Whether small writes, which never claim, would take room that has been granted elsewhere.
@@ -306,6 +326,17 @@ pub fn release() {
     }
 }
 
+/// Runs `work` that interrupts this thread's work. For `work`, the thread's [`claim`] counts as that of
+/// another thread.
+pub fn beside_claim<T>(work: impl FnOnce() -> T) -> T {
+    let interrupted = OWN_CLAIM.take();
+    let result = work();
+
+    release();
+    OWN_CLAIM.set(interrupted);
+    result
+}
+
 /// A [`claim`] for work that outlasts a command or runs on other threads. Its bytes count as used for
 /// all threads, until they are [claimed](Self::claim_part) or the last clone is dropped.
 #[derive(Clone, Debug, Default)]
@@ -360,6 +391,59 @@ impl Reservation {
 impl Drop for ReservedBytes {
     fn drop(&mut self) {
         CLAIMED.fetch_sub(*self.0.get_mut(), SeqCst);
+    }
+}
+
+/// Memory that will be allocated later and cannot be refused, such as the replicas' copy of a write. It
+/// counts as used for all threads until it is dropped.
+#[derive(Debug, Default)]
+pub struct PendingBytes(usize);
+
+impl PendingBytes {
+    /// The bytes that count as used.
+    #[inline]
+    pub fn bytes(&self) -> usize {
+        self.0
+    }
+
+    /// Grows to at least `bytes`. They come out of this thread's [`claim`] first, so that a write which has
+    /// claimed its copies does not count twice.
+    #[cold]
+    pub fn grow_to(&mut self, bytes: usize) {
+        let added = bytes.saturating_sub(self.0);
+        let claimed = added.min(OWN_CLAIM.get());
+
+        OWN_CLAIM.set(OWN_CLAIM.get() - claimed);
+        CLAIMED.fetch_add(added - claimed, SeqCst);
+        PENDING.fetch_add(added, SeqCst);
+        OWN_PENDING.set(OWN_PENDING.get().wrapping_add_unsigned(added));
+        self.0 += added;
+    }
+
+    /// Takes over the bytes of `other`.
+    #[inline]
+    pub fn append(&mut self, other: &mut Self) {
+        self.0 += std::mem::take(&mut other.0);
+    }
+
+    /// Removes and returns up to `bytes`.
+    #[inline]
+    pub fn split_off(&mut self, bytes: usize) -> Self {
+        let bytes = bytes.min(self.0);
+
+        self.0 -= bytes;
+        Self(bytes)
+    }
+}
+
+impl Drop for PendingBytes {
+    #[inline]
+    fn drop(&mut self) {
+        if self.0 > 0 {
+            CLAIMED.fetch_sub(self.0, SeqCst);
+            PENDING.fetch_sub(self.0, SeqCst);
+            OWN_PENDING.set(OWN_PENDING.get().wrapping_sub_unsigned(self.0));
+        }
     }
 }
 
@@ -431,6 +515,25 @@ mod tests {
             assert!(has(Need::Work, bytes) && !elsewhere(Need::Work));
 
             drop(Reservation::from_claim());
+            assert!(elsewhere(Need::Work));
+
+            // Work that interrupts this thread can neither use its claim nor end it.
+            assert!(claim(Need::Work, bytes));
+            assert!(!beside_claim(|| claim(Need::Work, bytes)));
+            assert!(has(Need::Work, bytes) && !elsewhere(Need::Work));
+
+            // Pending bytes take the place of the claim, and outlast it.
+            let mut pending = PendingBytes::default();
+            pending.grow_to(bytes);
+            assert_eq!(CLAIMED.load(SeqCst), bytes);
+
+            release();
+            assert!(!has(Need::Work, bytes) && !elsewhere(Need::Work));
+
+            pending.grow_to(2 * bytes);
+            assert_eq!(with_reserve(|| left(Need::Work)), 0);
+
+            drop(pending);
             assert!(elsewhere(Need::Work));
 
             // The claim of another thread, which has also allocated its memory.

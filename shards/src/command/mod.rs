@@ -130,11 +130,11 @@ pub use types::blocking::{awaited_keys, awaited_kind, resume_blocked, waits_unti
 pub(crate) use types::keys::copy_options;
 pub(crate) use types::sort;
 pub use types::streams::read::{first_attempt, resolve_first_attempt};
-pub(crate) use working_memory::name_copy_bytes;
 pub use working_memory::{
     DISCARDED_REQUEST, incidental_copy_bytes, needs_reservation, reserve_for_operation,
     with_room_of,
 };
+pub(crate) use working_memory::{FEW_ARGS, name_copy_bytes};
 pub(crate) use write_barrier::{KeyUse, WriteBarrier, is_lack_of_memory};
 
 use store::notify::EventClass;

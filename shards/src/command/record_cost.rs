@@ -26,20 +26,15 @@ pub(super) struct RecordCost {
     copies: usize,
     /// The length of a record without its payload.
     empty_bytes: usize,
-    /// The copies of earlier writes that the node's reading does not show yet.
-    deferred_bytes: usize,
 }
 
 impl RecordCost {
     #[inline]
     pub(super) fn new(c: &Context<'_>, key: Key<'_>) -> Self {
-        let is_limited = c.shard.memory_ceiling > 0 && !c.shard.follows_writer();
-
         Self {
-            is_limited,
+            is_limited: c.shard.memory_ceiling > 0 && !c.shard.follows_writer(),
             copies: c.shard.copies_of_writes() - 1,
             empty_bytes: HEAD_BYTES + key.bytes.len(),
-            deferred_bytes: if is_limited { c.shard.deferred_copy_bytes() } else { 0 },
         }
     }
 
@@ -67,7 +62,7 @@ impl RecordCost {
         // This claim replaces that for a script's copy of the reply.
         let lua_bytes = if reply.recipient == Recipient::Client { 0 } else { reply.bytes.len() };
 
-        ask(bytes + lua_bytes + self.deferred_bytes).or_else(|error| {
+        ask(bytes + lua_bytes).or_else(|error| {
             // An error would end the script, and lose the elements that it has removed.
             let is_exempt = reply.recipient == Recipient::WritingScript
                 && reply.recipient.may_overdraw(bytes, bytes);

@@ -144,6 +144,7 @@ pub fn script_context(shard: &mut Shard, now: Now) -> ScriptContext<'_> {
         no_writes,
         max_memory,
         replica_room: shard.replica_room(),
+        is_replicated: is_replicated(shard),
         started,
         caller: None,
         tapped_calls: None,
@@ -177,6 +178,14 @@ fn no_writes(shard: &Shard) -> Option<&'static str> {
     }
 }
 
+fn is_replicated(shard: &Shard) -> bool {
+    shard.store.recorder.as_ref().is_some_and(|recorder| recorder.is_replicated())
+}
+
+fn recorded_bytes(shard: &Shard) -> usize {
+    shard.store.recorder.as_ref().map_or(0, |recorder| recorder.recorded_bytes())
+}
+
 /// Bytes that a script may allocate if its shards store `data_bytes`. The limit grows with the
 /// data, because a script that pops elements and runs out of memory before storing them again would
 /// lose them.
@@ -202,6 +211,7 @@ fn limits_of(shard: &Shard, session: &Session, spec: &CommandSpec, no_room: bool
         no_writes: no_writes(shard),
         max_memory: max_memory(shard, shard.memory_used() as u64),
         replica_room: shard.replica_room(),
+        is_replicated: is_replicated(shard),
     }
 }
 
@@ -376,9 +386,13 @@ fn reply(
         }
         return;
     }
+
+    let recorded_before = recorded_bytes(shard);
     execute(shard, session, node, spec, &args, now, reply, true);
     reply.flatten_if_room();
+
     run.db = session.db;
+    run.growth.recorded_bytes += recorded_bytes(shard).saturating_sub(recorded_before);
 }
 
 pub(super) fn load(c: &mut Context<'_>) -> Done {

@@ -25,7 +25,7 @@ pub const DISCARDED_REQUEST: &[u8] = b"(discarded for lack of memory)";
 /// The memory of an element besides its bytes, in a collection or in a list of intermediate results.
 pub(super) const ELEMENT_BYTES: usize = 96;
 /// Number of arguments up to which a request without large ones is short.
-const FEW_ARGS: usize = 8;
+pub(crate) const FEW_ARGS: usize = 8;
 /// The length from which the copies of a key's name need room.
 const LONG_NAME_BYTES: usize = 32 << 10;
 
@@ -533,21 +533,12 @@ impl Shard {
         }
 
         // A pause holds a connection only after its first write, which could restart the scan again.
-        let has_room = !pauses_writes()
-            && bytes <= self.replica_room()
-            && room::claim(Need::Work, bytes.saturating_add(self.deferred_copy_bytes()));
+        let has_room =
+            !pauses_writes() && bytes <= self.replica_room() && room::claim(Need::Work, bytes);
         if !has_room {
             self.refused_bytes.set(bytes);
         }
         has_room
-    }
-
-    /// The memory of the replicas' copies of this turn's earlier writes. They are made when the turn
-    /// ends, so the node's reading does not show them yet.
-    pub(super) fn deferred_copy_bytes(&self) -> usize {
-        let recorder = self.store.recorder.as_ref().filter(|_| self.replication.is_some());
-
-        recorder.map_or(0, |recorder| 2 * recorder.waiting_bytes())
     }
 
     /// The memory that the roomiest replica has left for a write. It holds two copies of that: the

@@ -235,6 +235,8 @@ pub struct ScriptContext<'a> {
     pub max_memory: usize,
     /// Bytes that the roomiest replica has left for a script's writes.
     pub replica_room: usize,
+    /// Whether a script's writes are copied for replicas.
+    pub is_replicated: bool,
     /// The hash slots that this node serves. None of them migrates to another node while an
     /// operation runs.
     pub served: crate::stripes::StripeSet,
@@ -647,6 +649,9 @@ impl MultiShardOp {
                 std::mem::take(&mut self.replies[n]).into_iter().collect();
             let replies = replies.expect("all parts are answered");
             let random = self.random.rotate_left(n as u32);
+            if let Some(script) = self.items[n].script_mut() {
+                script.note_records(&mut self.changes);
+            }
             let parts = self.items[n].resume(replies, self.protocols[n], random);
             self.put(n, parts, &mut stage);
 
@@ -781,6 +786,7 @@ fn splitter<'a>(start: OpStart<'a>, session: &Session, topics: Option<&'a Topics
             no_writes: context.no_writes,
             max_memory: context.max_memory,
             replica_room: context.replica_room,
+            is_replicated: context.is_replicated,
         };
         (context, limits)
     });

@@ -10,8 +10,11 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use base::room::{Reservation, STEP_BYTES};
+use store::journal::Records;
+
 use crate::command::{
-    Args, CommandError, CommandSpec, OwnedArgs, ScriptCalls, select_of, unknown_script,
+    Args, CommandError, CommandSpec, FEW_ARGS, OwnedArgs, ScriptCalls, select_of, unknown_script,
 };
 use crate::reply::{Protocol, Recipient, Reply};
 use crate::script::{Caller, Limits, Pool, Script, ScriptRequest, ScriptRun};
@@ -48,6 +51,8 @@ pub(super) struct ScriptOp {
     served: StripeSet,
     /// The command that the script has called and is waiting for.
     call: Option<OpCommand>,
+    /// The room for the long arguments of `call`, until another shard has stored them.
+    call_room: Reservation,
     /// Whether the script has ended.
     done: bool,
     /// The list of the script's commands for `corelane tap`, if a tap is active.
@@ -85,7 +90,16 @@ impl ScriptOp {
 
     fn without_script(splitter: Splitter<'static>, context: &ScriptContext<'_>) -> Self {
         let (served, tapped_calls) = (context.served, context.tapped_calls.cloned());
-        Self { run: None, deferred: None, splitter, served, call: None, done: false, tapped_calls }
+        Self {
+            run: None,
+            deferred: None,
+            splitter,
+            served,
+            call: None,
+            call_room: Reservation::default(),
+            done: false,
+            tapped_calls,
+        }
     }
 
     /// Builds a no-op sub-command for this shard, whose completion resumes the script: in the next
@@ -107,6 +121,16 @@ impl ScriptOp {
         self.go_on().unwrap_or_else(|| self.pause(false))
     }
 
+    /// Accounts for the `records` that the script's operation has collected so far.
+    pub(super) fn note_records(&mut self, records: &mut Records) {
+        let Some(run) = &mut self.run else { return };
+
+        run.growth.recorded_bytes = records.len();
+        if run.is_replicated() {
+            records.reserve_replica_copies();
+        }
+    }
+
     /// Passes the shards' replies to the command that the script is waiting for, and resumes the
     /// script once that command is complete.
     pub(super) fn resume(&mut self, mut replies: Vec<SubReply>, random: u64) -> StageOutcome {
@@ -125,6 +149,8 @@ impl ScriptOp {
                 self.call = Some(call);
                 return StageOutcome::Parts(self.speaking(parts));
             }
+            self.call_room = Reservation::default();
+
             let spec = call.spec();
             let reply = match call {
                 OpCommand::Done(_, reply) => reply,
@@ -262,6 +288,11 @@ impl ScriptOp {
             };
             self.reply(reply);
             return None;
+        }
+
+        // A command with more arguments asks for its room itself.
+        if args.len() <= FEW_ARGS && args.inline_bytes() >= STEP_BYTES {
+            self.call_room = Reservation::from_claim();
         }
         self.call = Some(call);
         Some(parts)

@@ -510,6 +510,12 @@ impl OpCommand {
         matches!(self, Self::Staged(_, staged) if matches!(**staged, StagedCommand::Script(_)))
     }
 
+    pub(super) fn script_mut(&mut self) -> Option<&mut ScriptOp> {
+        let Self::Staged(_, staged) = self else { return None };
+
+        if let StagedCommand::Script(script) = &mut **staged { Some(script) } else { None }
+    }
+
     pub(super) fn cancel_pop(&mut self) {
         if let Self::Staged(_, staged) = self
             && let StagedCommand::FirstKey(pop) = &mut **staged

@@ -30,6 +30,8 @@ const CACHE_MARK: usize = 1;
 const UNLIMITED: isize = isize::MAX / 2;
 /// Size from which an allocation without room fails at once.
 const MIN_REFUSED_BYTES: usize = 4 << 10;
+/// Size from which a block has a mapping of its own, which grows without a copy.
+const MAPPED_BYTES: usize = 4 << 20;
 
 /// The block cache of one Lua state. The state uses the cache until the cache is dropped.
 pub(super) struct BlockCache {
@@ -50,19 +52,21 @@ struct FreeLists {
     heads: [*mut c_void; MAX_BLOCK_BYTES + 1],
     bytes: usize,
     /// The bytes that the running script may still allocate before it asks for room. Freed bytes are
-    /// added.
+    /// added, up to `max_credit`.
     credit: isize,
-    /// The sum of the credits that the running script has got.
-    granted: usize,
-    /// The part of `granted` from before the script's first write.
-    granted_before_write: usize,
+    /// Other work may take the room of freed bytes, so a script must ask for them again.
+    max_credit: isize,
+    /// The net growth of the running script: its credits, less the freed bytes beyond `max_credit`.
+    growth: isize,
+    /// The value of `growth` at the script's first write.
+    growth_before_write: isize,
     trim_throttle: TrimThrottle,
 }
 
 /// Limits the heap trims of one script, since each stalls the shard and other threads' allocations.
 #[derive(Default)]
 struct TrimThrottle {
-    /// The sum of the script's credits from which the heap may be trimmed again.
+    /// The growth of the script from which the heap may be trimmed again.
     next_at: usize,
     /// Whether the last trim has made room.
     has_helped: bool,
@@ -103,8 +107,9 @@ impl BlockCache {
             heads,
             bytes: 0,
             credit: UNLIMITED,
-            granted: 0,
-            granted_before_write: 0,
+            max_credit: UNLIMITED,
+            growth: 0,
+            growth_before_write: 0,
             trim_throttle: TrimThrottle::default(),
         };
         let lists = Box::into_raw(Box::new(lists));
@@ -119,8 +124,9 @@ impl BlockCache {
             // SAFETY: only this thread uses the lists, and no allocation is in progress.
             unsafe {
                 (*self.lists).credit = credit;
-                (*self.lists).granted = 0;
-                (*self.lists).granted_before_write = 0;
+                (*self.lists).max_credit = credit;
+                (*self.lists).growth = 0;
+                (*self.lists).growth_before_write = 0;
                 (*self.lists).trim_throttle = TrimThrottle::default();
             }
         };
@@ -144,24 +150,29 @@ impl Drop for BlockCache {
 }
 
 impl FreeLists {
-    /// Asks for room for an allocation of `bytes`, which has used up the credit. A script that has
-    /// written, and added little, always gets it.
+    /// Asks for room for a block that grows by `bytes` from `old_bytes`, and has used up the credit. A
+    /// script that has written, and added little, always gets it.
     #[cold]
-    fn renew_credit(&mut self, bytes: usize) -> bool {
+    fn renew_credit(&mut self, old_bytes: usize, bytes: usize) -> bool {
         let wanted = self.credit.unsigned_abs().saturating_add(STEP_BYTES);
-        let total = self.granted.saturating_add(wanted);
+        let growth = self.growth.saturating_add_unsigned(wanted);
+        let growth_since_write = growth.saturating_sub(self.growth_before_write);
+
+        // A block that is moved exists twice for a moment.
+        let moved = if old_bytes < MAPPED_BYTES { old_bytes } else { 0 };
+        let asked = wanted.saturating_add(moved);
 
         let recipient = recipient();
         let ask = if bytes > STEP_BYTES { room::raise_claim } else { room::has };
         let need = if large_result::is_returning() { Need::Completion } else { Need::Work };
-        let mut has_room = ask(need, wanted)
-            || recipient.admits_small_work(total, wanted)
-            || recipient.may_complete(total - self.granted_before_write, wanted);
+        let mut has_room = ask(need, asked)
+            || recipient.admits_small_work(positive(growth), wanted)
+            || recipient.may_complete(positive(growth_since_write), wanted);
 
         // The elements that the script has removed may still occupy the heap.
         if !has_room && recipient == Recipient::WritingScript {
-            has_room = self.trim_throttle.make_room(self.granted, wanted, |mark| {
-                ask(if need == Need::Completion { need } else { mark }, wanted)
+            has_room = self.trim_throttle.make_room(positive(self.growth), wanted, |mark| {
+                ask(if need == Need::Completion { need } else { mark }, asked)
             });
         }
 
@@ -179,9 +190,9 @@ impl FreeLists {
         }
 
         if recipient != Recipient::WritingScript {
-            self.granted_before_write = total;
+            self.growth_before_write = growth;
         }
-        self.granted = total;
+        self.growth = growth;
         self.credit = STEP_BYTES as isize;
         true
     }
@@ -203,6 +214,11 @@ impl FreeLists {
         }
         self.bytes = 0;
     }
+}
+
+/// A script that collects the garbage of earlier ones has a negative growth.
+fn positive(growth: isize) -> usize {
+    growth.max(0).unsigned_abs()
 }
 
 #[inline]
@@ -253,8 +269,14 @@ unsafe extern "C" fn allocate_uncached(
     steps::yield_in_core(ALLOCATION_STEPS);
 
     lists.credit = lists.credit.wrapping_add(old.wrapping_sub(new) as isize);
-    if lists.credit < 0 && new > old && !lists.renew_credit(new - old) {
-        return ptr::null_mut();
+    // One comparison finds a credit that is negative or too large.
+    if lists.credit as usize > lists.max_credit as usize {
+        if lists.credit > 0 {
+            lists.growth -= lists.credit - lists.max_credit;
+            lists.credit = lists.max_credit;
+        } else if new > old && !lists.renew_credit(old, new - old) {
+            return ptr::null_mut();
+        }
     }
 
     // SAFETY: all blocks come from `inner`, and Lua passes their true sizes.

@@ -19,6 +19,7 @@ mod caller;
 mod convert;
 mod engine;
 pub mod filter;
+mod growth;
 mod idle_states;
 mod json;
 mod key_analysis;

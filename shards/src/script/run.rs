@@ -13,11 +13,11 @@ use base::room;
 use store::number;
 
 use super::engine::{Engine, Event, NO_MEMORY, SLICE_NS};
+use super::growth::Growth;
 use super::text::{Script, ScriptFlags};
 use super::{Caller, Pool};
 use crate::command::{
-    Args, CommandError, CommandSpec, Flags, OwnedArgs, lookup, name_copy_bytes, resolve,
-    unknown_subcommand, with_room_of,
+    Args, CommandError, CommandSpec, Flags, OwnedArgs, lookup, resolve, unknown_subcommand,
 };
 use crate::ids::DbId;
 use crate::reply::{Protocol, Recipient, Reply};
@@ -45,6 +45,8 @@ pub struct Limits {
     pub max_memory: usize,
     /// Bytes that the roomiest replica has left for the script's writes, which it gets as one message.
     pub replica_room: usize,
+    /// Whether the script's writes are copied for replicas.
+    pub is_replicated: bool,
 }
 
 /// State of a running script that SCRIPT KILL and FUNCTION STATS access.
@@ -111,18 +113,11 @@ pub struct ScriptRun {
     pub(crate) counts_errors: bool,
     /// The script's client, if ACL rules restrict it or MONITOR or tracking observes its commands.
     pub(crate) caller: Option<Caller>,
-    /// The estimated size of the script's writes so far.
-    written_bytes: usize,
+    /// The memory that the script's writes have added.
+    pub(crate) growth: Growth,
     /// The number of write commands that the script has called.
     writes: u32,
 }
-
-/// The memory of a write besides its arguments.
-const WRITE_BYTES: usize = 64;
-/// The copies of all its writes that a script makes at its end, for the journal and the replicas.
-const WRITE_COPIES: usize = 2;
-/// The copies of any other call: on its way to another shard, or in its reply or the journal.
-const CALL_COPIES: usize = 2;
 
 const KILLED: &str = "Script killed by user with SCRIPT KILL.";
 const FUNCTION_KILLED: &str = "Script killed by user with FUNCTION KILL.";
@@ -207,7 +202,7 @@ impl ScriptRun {
             has_called,
             counts_errors,
             caller: None,
-            written_bytes: 0,
+            growth: Growth::default(),
             writes: 0,
         })
     }
@@ -229,6 +224,11 @@ impl ScriptRun {
 
     fn is_read_only(&self) -> bool {
         self.limits.read_only || self.flags.no_writes
+    }
+
+    /// Whether the script's writes are copied for replicas.
+    pub(crate) fn is_replicated(&self) -> bool {
+        self.limits.is_replicated
     }
 
     /// Whether the script has called a write command.
@@ -387,35 +387,11 @@ impl ScriptRun {
                 return Err(CommandError::NO_ROOM.into());
             }
         }
-        if spec.flags.has(Flags::DENYOOM) {
-            self.written_bytes += args.inline_bytes() + WRITE_BYTES;
-
-            // The call is copied on its way to another shard, too.
-            let copied = WRITE_COPIES * (self.written_bytes + args.inline_bytes())
-                + name_copy_bytes(spec, &args);
-            if self.written_bytes >= room::STEP_BYTES
-                && !room::has(room::Need::Work, copied)
-                && !recipient.may_overdraw(self.written_bytes, copied)
-            {
-                engine.exchange().has_lacked_room = true;
-                return Err(format!("ERR {NO_MEMORY}"));
-            }
-            // The reserve of a replica has room for the writes of a smaller script.
-            if WRITE_COPIES * self.written_bytes > limits.replica_room
-                && self.written_bytes > room::unit()
-            {
-                engine.exchange().has_lacked_room = true;
-                return Err(format!("ERR {NO_MEMORY}"));
-            }
-        } else if args.inline_bytes() >= room::STEP_BYTES {
-            let copied = CALL_COPIES * args.inline_bytes() + name_copy_bytes(spec, &args);
-
-            let has_room = with_room_of(Some(spec), || room::has(room::Need::Work, copied));
-            if !has_room && !recipient.may_overdraw(args.inline_bytes(), copied) {
-                engine.exchange().has_lacked_room = true;
-                return Err(format!("ERR {NO_MEMORY}"));
-            }
+        if !self.growth.admit(spec, &args, recipient, &limits) {
+            engine.exchange().has_lacked_room = true;
+            return Err(format!("ERR {NO_MEMORY}"));
         }
+
         self.writes = self.writes.saturating_add(writes.into());
         self.control.has_written.set(self.control.has_written.get() || writes);
         if let Some(caller) = &self.caller {

@@ -15,6 +15,7 @@ pub(crate) const LIMITS: Limits = Limits {
     no_room: false,
     allows_moves: false,
     replica_room: usize::MAX,
+    is_replicated: false,
     no_writes: None,
 };
 
@@ -354,7 +355,8 @@ fn a_long_error_without_room_is_replaced() {
         Some(base::room::Room { free: 2 * unit, unit, has_mostly_keys: true, kept_for_copies: 0 })
     };
 
-    for ending in ["error(s)", "error({err = s})", "return redis.error_reply(s)"] {
+    // With a position, Lua itself would fail to copy the message.
+    for ending in ["error(s, 0)", "error({err = s})", "return redis.error_reply(s)"] {
         let mut scripts = Scripts::new(1);
         let mut run =
             begin(&mut scripts, &format!("local s = ('x'):rep(2e6) redis.call('ping') {ending}"));

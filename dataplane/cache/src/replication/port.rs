@@ -12,18 +12,22 @@ use replication::{
 use shards::change_table::ChangeTable;
 use shards::link::MemberId;
 use shards::replica_map::Epoch;
+use shards::room::PendingBytes;
 use shards::slot_routing::ClusterTopology;
 use shards::stripes::StripeSet;
-use store::journal::Position;
+use store::journal::{Position, Recorder};
 use store::{DumpChunk, DumpError};
 
 use super::BatchIndex;
+use super::stream::KEPT_BUFFER_BYTES;
 use crate::channel::ring::{Receiver, Sender, ring};
 use crate::shard::KeyShardPin;
 
 /// Capacity of the rings between a shard and the replication thread: commands in one direction,
 /// stream buffers in the other.
 const RING_SLOTS: usize = 64;
+/// Growth of a stream buffer from which its copy counts as used memory. A ring of shorter ones holds 1 MiB.
+const MERGE_STEP_BYTES: usize = (1 << 20) / RING_SLOTS;
 
 /// A shard's replication mode, which determines who may change its store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -160,6 +164,34 @@ pub(crate) struct StreamBuffer {
     pub(crate) dump: Option<(u64, Result<DumpChunk, DumpError>)>,
     /// PUBLISH messages for the other nodes.
     pub(crate) published: Vec<u8>,
+    /// The room for the copy of `bytes` that the replication thread makes when it merges them.
+    pub(crate) merge_copy: PendingBytes,
+}
+
+impl StreamBuffer {
+    /// Whether a batch of `bytes` enters the stream without a copy, if it has a buffer of its own.
+    pub(crate) fn is_long_batch(bytes: usize) -> bool {
+        bytes > KEPT_BUFFER_BYTES
+    }
+
+    /// Whether `bytes` are one long batch, which the stream takes over as it is.
+    pub(super) fn is_whole_block(&self) -> bool {
+        Self::is_long_batch(self.bytes.len()) && self.fragments == [1]
+    }
+
+    /// Copies the batch that `recorder` has just ended.
+    pub(crate) fn push_batch(&mut self, position: Position, recorder: &mut Recorder) {
+        self.bytes.reserve(recorder.last_batch_bytes());
+        recorder.last_batch(&mut |piece| self.bytes.extend_from_slice(piece));
+        self.marks.push((position, self.bytes.len()));
+        self.fragments.push(recorder.last_fragments());
+
+        if self.bytes.len() >= self.merge_copy.bytes() + MERGE_STEP_BYTES && !self.is_whole_block()
+        {
+            self.merge_copy.grow_to(self.bytes.len());
+        }
+        recorder.release_replica_copies();
+    }
 }
 
 /// Atomic state shared by one shard and the replication thread.
@@ -357,5 +389,39 @@ impl ThreadPorts {
         };
         let (rings, ports) = (0..shards).map(ends).unzip();
         (Self { shared, rings, starts_as_replica }, ports)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shards::ids::{DbId, ShardId, SlotId};
+    use store::journal::Record;
+
+    use super::*;
+
+    fn push(buffer: &mut StreamBuffer, bytes: usize, fragments: u16) {
+        let mut recorder = Recorder::new(ShardId(0));
+        recorder.record(&Record::Removed {
+            db: DbId(0),
+            slot: SlotId::FIRST,
+            key: &vec![0; bytes],
+        });
+        recorder.end_fragment(Position(1), fragments);
+
+        buffer.push_batch(Position(1), &mut recorder);
+    }
+
+    #[test]
+    fn a_buffer_keeps_room_for_its_merge_unless_it_is_one_long_batch() {
+        let mut buffer = StreamBuffer::default();
+        push(&mut buffer, KEPT_BUFFER_BYTES, 1);
+        assert_eq!(buffer.merge_copy.bytes(), 0);
+
+        push(&mut buffer, 10, 1);
+        assert_eq!(buffer.merge_copy.bytes(), buffer.bytes.len());
+
+        let mut buffer = StreamBuffer::default();
+        push(&mut buffer, KEPT_BUFFER_BYTES, 2);
+        assert_eq!(buffer.merge_copy.bytes(), buffer.bytes.len());
     }
 }

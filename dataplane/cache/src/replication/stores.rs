@@ -9,6 +9,7 @@ use driver::Waker;
 use replication::standby::LocalCatalog;
 use replication::{Capacity, GateLease, Topology, Upstream, millis};
 use shards::partition::Partition;
+use shards::room::PendingBytes;
 use shards::stripes::StripeSet;
 use shards::time::Nanos;
 use store::journal::{LONGEST_ELEMENT, Position, Record, RecordError};
@@ -62,6 +63,7 @@ impl ShardChannel {
             buffer.bytes.clear();
             buffer.marks.clear();
             buffer.fragments.clear();
+            buffer.merge_copy = PendingBytes::default();
             let _ = self.rings.empty_buffers.push(buffer); // freed if the shard has enough
         }
     }

@@ -135,8 +135,7 @@ impl Stream {
     fn copy_selected(&mut self, pending_bytes: usize, outputs: &mut Vec<Output>) -> usize {
         // A long value is not copied again, which would delay the heartbeats.
         if let Some(buffer) = self.merger.only_buffer_mut()
-            && buffer.marks.len() == 1
-            && buffer.bytes.len() > KEPT_BUFFER_BYTES
+            && buffer.is_whole_block()
         {
             let size = buffer.bytes.len();
             outputs.push(Output::Batches(std::mem::take(&mut buffer.bytes), 1));

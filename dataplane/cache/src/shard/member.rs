@@ -170,6 +170,9 @@ impl ShardMember {
             let slots = shard.partition.slots(shard.id);
             shard.store.record_changes(Recorder::without_lending(shard.id), slots);
         }
+        if let Some(recorder) = &mut shard.store.recorder {
+            recorder.set_replicated(matches!(mode, Mode::Primary | Mode::Fencing));
+        }
         let recorder = shard.store.recorder.as_ref().filter(|_| mode != Mode::Standalone);
         self.whole_values = recorder.map(|recorder| recorder.require_whole_values());
         let since =
@@ -292,12 +295,20 @@ impl ShardMember {
     }
 
     /// Copies the batch of writes that has just ended into the buffer for the replication thread.
-    pub(super) fn stream(&mut self, position: Position, recorder: &Recorder) {
+    pub(super) fn stream(&mut self, position: Position, recorder: &mut Recorder) {
+        // A long batch gets a buffer of its own, which neither grows nor is copied again.
+        let is_long = StreamBuffer::is_long_batch(recorder.last_batch_bytes());
+        if is_long {
+            self.flush();
+        }
+
         let empty = &mut self.port.empty_buffers;
         let buffer = self.buffer.get_or_insert_with(|| empty.pop().unwrap_or_default());
-        recorder.last_batch(&mut |piece| buffer.bytes.extend_from_slice(piece));
-        buffer.marks.push((position, buffer.bytes.len()));
-        buffer.fragments.push(recorder.last_fragments());
+        buffer.push_batch(position, recorder);
+
+        if is_long {
+            self.flush();
+        }
     }
 
     /// On a standby, streams an empty fragment for each of the applied `batches`, as all `shards` do.

@@ -99,6 +99,30 @@ fn the_result_of_a_script_that_has_written_needs_no_room() {
 }
 
 #[test]
+fn a_script_asks_again_for_memory_that_it_has_freed() {
+    let fill = "t = {} for i = 1, 100 do t[i] = i .. ('x'):rep(5e4) end";
+    let script =
+        format!("local t {fill} t = nil collectgarbage() redis.call('get', 'k') {fill} return #t");
+
+    let reply = result_without_room(&script);
+    assert!(reply.starts_with("-ERR Error running script: not enough memory"), "{reply:.300}");
+}
+
+#[test]
+fn garbage_does_not_count_as_the_growth_of_a_script() {
+    let script = "redis.call('del', 'k')
+                  for round = 1, 20 do
+                      local t = {}
+                      for i = 1, 20 do t[i] = i .. ('x'):rep(5e4) end
+                      t = nil
+                      collectgarbage()
+                  end
+                  return 1";
+
+    assert_eq!(result_without_room(script), ":1\r\n");
+}
+
+#[test]
 fn a_long_status_or_error_of_a_script_that_has_written_needs_no_room() {
     let script = r"local text = '\n' .. ('x'):rep(15e5) .. '\ry\n'
                    redis.call('del', 'k') return {{ok = text}, {err = text}}";

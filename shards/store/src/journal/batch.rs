@@ -12,6 +12,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use base::room::{PendingBytes, STEP_BYTES};
+
 use crate::pace;
 use crate::store::{BlobExports, ExportId, ExportedBlob, StoredEntry, Value};
 
@@ -25,6 +27,9 @@ pub(crate) const LEND_FROM_BYTES: usize = 256 << 10;
 
 /// Minimum size of the records in a shared buffer that the journal references instead of copying.
 const SHARE_FROM_BYTES: usize = 32 << 10;
+
+/// The copies of a batch for the replicas: in the shard's buffer, and in the merged stream.
+const REPLICA_COPIES: usize = 2;
 
 /// Typical size of a record with a short key and a short value, for preallocation.
 const SHORT_RECORD_BYTES: usize = 64;
@@ -101,6 +106,8 @@ pub struct Records {
     bytes: Vec<u8>,
     lent: Vec<LentPart>,
     lent_bytes: usize,
+    /// The room for the replicas' copies, which are made only when the records' batch ends.
+    replica_copies: PendingBytes,
 }
 
 impl Records {
@@ -171,6 +178,19 @@ impl Records {
         }
         if !entry.meta.is_empty() {
             self.push(&Record::Meta { db, slot, key: key.bytes(), meta: entry.meta });
+        }
+    }
+
+    /// Counts the replicas' copies of these records as used memory, until their batch has ended.
+    #[inline]
+    pub fn reserve_replica_copies(&mut self) {
+        self.reserve_copies_of(self.len());
+    }
+
+    #[inline]
+    fn reserve_copies_of(&mut self, len: usize) {
+        if REPLICA_COPIES * len >= self.replica_copies.bytes() + STEP_BYTES {
+            self.replica_copies.grow_to(REPLICA_COPIES * len);
         }
     }
 
@@ -249,6 +269,7 @@ impl Records {
         let moved = other.lent.drain(..).map(|part| LentPart { at: part.at + shift, ..part });
         self.lent.extend(moved);
         self.lent_bytes += std::mem::take(&mut other.lent_bytes);
+        self.replica_copies.append(&mut other.replica_copies);
     }
 
     /// Returns the current end of the buffer.
@@ -266,7 +287,10 @@ impl Records {
         let mut bytes = Vec::new();
         pace::transfer(&mut bytes, &mut self.bytes[mark.bytes..]);
         self.bytes.truncate(mark.bytes);
-        Self { bytes, lent, lent_bytes }
+
+        let replica_copies =
+            self.replica_copies.split_off(REPLICA_COPIES * (bytes.len() + lent_bytes));
+        Self { bytes, lent, lent_bytes, replica_copies }
     }
 
     /// Visits the encoded bytes in order, including the large values that are referenced instead of
@@ -294,6 +318,7 @@ impl Records {
         self.bytes.clear();
         returned.extend(self.lent.drain(..).filter_map(|part| part.value.discard()));
         self.lent_bytes = 0;
+        self.replica_copies = PendingBytes::default();
     }
 
     /// The encoded records. The buffer must not reference large values stored outside it.
@@ -347,6 +372,20 @@ impl Batches {
     #[inline]
     pub fn is_open(&self) -> bool {
         self.records.len() > self.ended_bytes
+    }
+
+    /// Like [`Records::reserve_replica_copies`], for the open batch.
+    #[inline]
+    pub(super) fn reserve_replica_copies(&mut self) {
+        self.records.reserve_copies_of(self.records.len() - self.ended_bytes);
+    }
+
+    /// Ends the reservation of the completed batches. The open one keeps its own.
+    #[inline]
+    pub(super) fn release_replica_copies(&mut self) {
+        if !self.is_open() {
+            self.records.replica_copies = PendingBytes::default();
+        }
     }
 
     /// Whether the buffer holds no completed batch.

@@ -55,6 +55,15 @@ impl HeldSlots {
         !self.numbers.is_empty() && self.holder(slot).is_some()
     }
 
+    /// The size of the records of all operations.
+    #[inline]
+    pub(super) fn bytes(&self) -> usize {
+        if self.numbers.is_empty() {
+            return 0;
+        }
+        self.operations.iter().flatten().map(|held| held.records.len()).sum()
+    }
+
     /// Whether a multi-shard operation has locked this particular hash slot. A lock on all slots
     /// does not count, because it covers only this shard's own slots, and `slot` may belong to
     /// another shard.

@@ -34,6 +34,8 @@ pub struct Recorder {
     /// Whether records reference large values in place instead of copying them. This needs a
     /// journal, which releases the values after writing them.
     lends: bool,
+    /// Whether each batch is copied for the replicas when it ends.
+    is_replicated: bool,
     changes: Changes,
     /// The large collections that a snapshot is writing in several steps, with their changes since
     /// its last step.
@@ -50,6 +52,7 @@ impl Recorder {
             running: None,
             lender: BlobExports::new(shard),
             lends: true,
+            is_replicated: false,
             changes: Changes::default(),
             followed: None,
             transfers: TransferRules::default(),
@@ -59,6 +62,33 @@ impl Recorder {
     /// Creates the recorder of a shard that has no journal and records only for replication.
     pub fn without_lending(shard: ShardId) -> Self {
         Self { lends: false, ..Self::new(shard) }
+    }
+
+    /// Sets whether batches are copied for the replicas. Those copies then count as used memory from the
+    /// moment of each change, until [`Self::release_replica_copies`].
+    pub fn set_replicated(&mut self, is_replicated: bool) {
+        self.is_replicated = is_replicated;
+    }
+
+    /// The value last passed to [`Self::set_replicated`].
+    pub fn is_replicated(&self) -> bool {
+        self.is_replicated
+    }
+
+    #[inline]
+    fn reserve_replica_copies(&mut self, slot: SlotId) {
+        if self.is_replicated {
+            match self.held.records_of(slot) {
+                Some(records) => records.reserve_replica_copies(),
+                None => self.batches.reserve_replica_copies(),
+            }
+        }
+    }
+
+    /// Reports that the finished batches have been copied for the replicas.
+    #[inline]
+    pub fn release_replica_copies(&mut self) {
+        self.batches.release_replica_copies();
     }
 
     /// Adds `changes` to the count of unsaved changes, and returns the buffer for the journal
@@ -78,7 +108,10 @@ impl Recorder {
         if let Some(followed) = &mut self.followed {
             followed.changed(record);
         }
-        self.records_of(*record.slots().start(), 1).push(record);
+
+        let slot = *record.slots().start();
+        self.records_of(slot, 1).push(record);
+        self.reserve_replica_copies(slot);
     }
 
     /// Records that a database or hash slot was emptied, and counts its `keys` removed keys as
@@ -108,6 +141,7 @@ impl Recorder {
         }
         let head = SetHead { db, slot, key, expires, modified: false };
         self.records_of(slot, 1).push_string(&head, value);
+        self.reserve_replica_copies(slot);
     }
 
     /// Moves already encoded journal records for the hash slot `slot` here, and adds `changes` to the
@@ -118,6 +152,7 @@ impl Recorder {
             followed.parts_changed(slot, records);
         }
         self.records_of(slot, changes).move_encoded(records);
+        self.reserve_replica_copies(slot);
     }
 
     /// Records the entire current value and expiry of an entry.
@@ -132,6 +167,7 @@ impl Recorder {
             None => self.batches.records(),
         };
         records.push_entry_with(entry, self.lends.then_some(&mut self.lender));
+        self.reserve_replica_copies(entry.slot);
     }
 
     /// Diverts the journal records of changes in `slots` to the multi-shard operation `op`. They
@@ -192,6 +228,14 @@ impl Recorder {
         if let Some(last) = self.batches.marks().len().checked_sub(1) {
             self.batches.pieces(last, visit);
         }
+    }
+
+    /// The number of bytes that [`Self::last_batch`] visits.
+    #[inline]
+    pub fn last_batch_bytes(&self) -> usize {
+        let last = self.batches.marks().len().checked_sub(1);
+
+        last.map_or(0, |last| self.batches.file_bytes(last))
     }
 
     /// Drops the records after the mark `since` from the current, unfinished batch, because the
@@ -284,7 +328,7 @@ impl Recorder {
     /// batch.
     pub fn release(&mut self, op: OpId) {
         let mut records = self.held.release(op);
-        self.batches.records().append(&mut records);
+        self.join(&mut records);
     }
 
     /// Whether changes in another shard's hash slot are recorded here because a key of it is
@@ -304,6 +348,10 @@ impl Recorder {
     /// current batch. Must be called before any shard releases the operation's locks.
     pub fn join(&mut self, records: &mut Records) {
         self.batches.records().append(records);
+
+        if self.is_replicated {
+            self.batches.reserve_replica_copies();
+        }
     }
 
     /// Whether any change was recorded since the last batch ended.
@@ -336,6 +384,12 @@ impl Recorder {
     /// Bytes of the batches not yet sent to the journal writer thread.
     pub fn waiting_bytes(&self) -> usize {
         self.batches.bytes()
+    }
+
+    /// Like [`Self::waiting_bytes`], with the records that operations and scripts hold.
+    #[inline]
+    pub fn recorded_bytes(&self) -> usize {
+        self.batches.bytes() + self.held.bytes()
     }
 
     /// Whether a finished batch is waiting to be sent.
