@@ -42,7 +42,7 @@ const MAX_UNSHARED_BYTES: usize = 4 << 20;
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The memory of a state of very small tasks, as a multiple of its snapshot's size.
-const MAX_EXPANSION: usize = 10;
+const MAX_RESIDENT_EXPANSION: usize = 10;
 
 /// Maximum number of new jobs in one log entry.
 const MAX_NEW_JOBS: usize = 10_000;
@@ -273,7 +273,7 @@ impl StateMachine for JobsMachine {
     }
 
     fn restore(&mut self, mut snapshot: &[u8]) -> Result<(), String> {
-        if !room::has(Need::Spare, snapshot.len().saturating_mul(MAX_EXPANSION)) {
+        if !room::has(Need::Spare, snapshot.len().saturating_mul(MAX_RESIDENT_EXPANSION)) {
             return self.restore_in_place(&mut snapshot).map_err(|error| error.to_string());
         }
 

@@ -27,10 +27,16 @@ pub(super) fn run(
     mut stopped: oneshot::Receiver<()>,
 ) -> impl Future<Output = AttemptResult> {
     // It counts as waiting before the worker polls for further ones.
-    let mut allowance = matches!(assignment.action, Action::Http(_))
-        .then(|| memory_share::REQUESTS.enter(assignment.job.clone(), assignment.size()));
+    let is_request = matches!(assignment.action, Action::Http(_));
+    let mut allowance = is_request.then(|| memory_share::REQUESTS.enter(&assignment)).flatten();
 
     async move {
+        if is_request && allowance.is_none() {
+            let detail = "its worker has no memory for it";
+            let result = AttemptResult::new(assignment.token, Ending::Unknown, detail);
+            return AttemptResult { is_declined: true, ..result };
+        }
+
         if let Some(allowance) = &mut allowance {
             tokio::select! {
                 biased;

@@ -4,14 +4,16 @@
 //! has an [`Allowance`], and a further one starts only if there is room for all of them.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use base::room::{self, Need};
 use documents::schedule::JobName;
 use tokio::sync::Notify;
+use tokio::time::timeout;
 
 use crate::job_state::lock;
+use crate::protocol::Assignment;
 
 /// What a request takes until it is sent, besides its text: its task, its connection and TLS.
 const REQUEST_BYTES: usize = 32 << 10;
@@ -21,8 +23,10 @@ const RESPONSE_BYTES: usize = 32 << 10;
 pub(super) const SHORT_BODY_BYTES: usize = 8 << 10;
 /// What a longer body takes: the client's buffers, and the start and the end of the output.
 const LONG_BODY_BYTES: usize = 256 << 10;
-/// The text of waiting requests from which the worker accepts no further ones.
-const MAX_WAITING_BYTES: usize = 512 << 10;
+/// The text of waiting requests from which the worker declines further ones: that of three polls.
+const MAX_WAITING_BYTES: usize = 1_536 << 10;
+/// The longest wait of a poll, or of a response whose timeout is running.
+const MAX_DELAY: Duration = Duration::from_millis(500);
 /// The longest pause between two questions, since other systems free memory without notice.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -38,7 +42,9 @@ pub fn room_for_responses() -> u64 {
 #[derive(Debug)]
 pub(super) struct MemoryShare {
     holders: Mutex<Holders>,
-    has_changed: Notify,
+    may_start: Notify,
+    may_read: Notify,
+    may_poll: Notify,
 }
 
 #[derive(Debug)]
@@ -51,6 +57,11 @@ struct Holders {
 }
 
 impl Holders {
+    /// Whether room is short, and waiting requests hold over `max_bytes`.
+    fn is_crowded(&self, max_bytes: usize) -> bool {
+        self.waiting_bytes > max_bytes && !room::has(Need::Spare, self.bytes)
+    }
+
     /// Counts a request of `job` with an allowance of `bytes`, unless it must wait.
     fn try_start(&mut self, job: &JobName, bytes: usize) -> bool {
         // A job's first request passes the hung ones of other jobs.
@@ -67,7 +78,7 @@ impl Holders {
         true
     }
 
-    /// Counts a long body, unless it must wait. One is always read, so that its request can end.
+    /// Counts a long body, unless it must wait. One always has room.
     fn try_read_long_body(&mut self) -> bool {
         if self.long_bodies > 0 && !room::has(Need::Work, self.bytes + LONG_BODY_BYTES) {
             return false;
@@ -89,36 +100,51 @@ impl MemoryShare {
             waiting_bytes: 0,
         };
 
-        Self { holders: Mutex::new(holders), has_changed: Notify::const_new() }
-    }
-
-    /// Lists a request of `job`, whose headers and body have `text_bytes`, as waiting.
-    pub(super) fn enter(&'static self, job: JobName, text_bytes: usize) -> Allowance {
-        lock(&self.holders).waiting_bytes += text_bytes;
-
-        Allowance { share: self, job, text_bytes, stage: Stage::Waiting }
-    }
-
-    /// Waits while room is short, and the requests that have not started hold much memory.
-    pub(super) async fn accepts_more(&self) {
-        let has_room = |holders: &mut Holders| {
-            holders.waiting_bytes <= MAX_WAITING_BYTES
-                || room::has(Need::Spare, holders.bytes + holders.waiting_bytes)
-        };
-
-        self.wait_until(has_room).await;
-    }
-
-    async fn wait_until(&self, mut is_admitted: impl FnMut(&mut Holders) -> bool) {
-        while !is_admitted(&mut lock(&self.holders)) {
-            let _ = tokio::time::timeout(RETRY_DELAY, self.has_changed.notified()).await;
+        Self {
+            holders: Mutex::new(holders),
+            may_start: Notify::const_new(),
+            may_read: Notify::const_new(),
+            may_poll: Notify::const_new(),
         }
+    }
+
+    /// Lists the request of `assignment` as waiting. `None` if there is no room to keep it until its turn.
+    pub(super) fn enter(&'static self, assignment: &Assignment) -> Option<Allowance> {
+        let text_bytes = assignment.size();
+        // The scheduler of this process shares its copy of a task's body.
+        let shared_body = assignment.task_body().filter(|body| Arc::strong_count(body) > 1);
+        let held_bytes = text_bytes - shared_body.map_or(0, |body| body.len());
+
+        let mut holders = lock(&self.holders);
+        if holders.by_job.contains_key(&assignment.job) && holders.is_crowded(MAX_WAITING_BYTES) {
+            return None;
+        }
+
+        holders.waiting_bytes += held_bytes;
+        let job = assignment.job.clone();
+        Some(Allowance { share: self, job, text_bytes, stage: Stage::Waiting { held_bytes } })
+    }
+
+    /// Delays the worker's next poll while room is short, and waiting requests hold much memory. The
+    /// delay is limited, since the poll may bring cancellations and other jobs.
+    pub(super) async fn pace_poll(&self) {
+        let has_room = |holders: &mut Holders| !holders.is_crowded(MAX_WAITING_BYTES / 3);
+
+        let _ = timeout(MAX_DELAY, self.wait_until(&self.may_poll, has_room)).await;
+    }
+
+    /// Waits until `is_admitted`, and then passes `signal` on to the next waiter.
+    async fn wait_until(&self, signal: &Notify, mut is_admitted: impl FnMut(&mut Holders) -> bool) {
+        while !is_admitted(&mut lock(&self.holders)) {
+            let _ = timeout(RETRY_DELAY, signal.notified()).await;
+        }
+        signal.notify_one();
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    Waiting,
+    Waiting { held_bytes: usize },
     Started,
     ReadingLongBody,
 }
@@ -135,19 +161,26 @@ pub(super) struct Allowance {
 impl Allowance {
     /// Waits until the request may be sent.
     pub(super) async fn start(&mut self) {
+        let Stage::Waiting { held_bytes } = self.stage else { return };
+        let share = self.share;
         let bytes = self.request_bytes();
-        self.share.wait_until(|holders| holders.try_start(&self.job, bytes)).await;
 
-        lock(&self.share.holders).waiting_bytes -= self.text_bytes;
+        share.wait_until(&share.may_start, |holders| holders.try_start(&self.job, bytes)).await;
         self.stage = Stage::Started;
+
+        lock(&share.holders).waiting_bytes -= held_bytes;
+        share.may_poll.notify_one();
     }
 
-    /// Waits until more than [`SHORT_BODY_BYTES`] of the response may be read.
-    pub(super) async fn extend(&mut self) {
-        if self.stage == Stage::Started {
-            self.share.wait_until(Holders::try_read_long_body).await;
+    /// Whether more than [`SHORT_BODY_BYTES`] of the response may be stored. Waits a moment for room.
+    pub(super) async fn extend(&mut self) -> bool {
+        let share = self.share;
+        let turn = share.wait_until(&share.may_read, Holders::try_read_long_body);
+
+        if self.stage == Stage::Started && timeout(MAX_DELAY, turn).await.is_ok() {
             self.stage = Stage::ReadingLongBody;
         }
+        self.stage == Stage::ReadingLongBody
     }
 
     fn request_bytes(&self) -> usize {
@@ -159,14 +192,15 @@ impl Allowance {
 impl Drop for Allowance {
     fn drop(&mut self) {
         let mut holders = lock(&self.share.holders);
-        if self.stage == Stage::Waiting {
-            holders.waiting_bytes -= self.text_bytes;
+        if let Stage::Waiting { held_bytes } = self.stage {
+            holders.waiting_bytes -= held_bytes;
             return;
         }
 
         if self.stage == Stage::ReadingLongBody {
             holders.long_bodies -= 1;
             holders.bytes -= LONG_BODY_BYTES;
+            self.share.may_read.notify_one();
         }
         holders.requests -= 1;
         holders.bytes -= self.request_bytes();
@@ -175,7 +209,7 @@ impl Drop for Allowance {
             Some(requests) if *requests > 1 => *requests -= 1,
             _ => _ = holders.by_job.remove(&self.job),
         }
-        self.share.has_changed.notify_waiters();
+        self.share.may_start.notify_one();
     }
 }
 
@@ -185,6 +219,7 @@ mod tests {
     use std::task::{Context, Waker};
 
     use base::room::Room;
+    use documents::schedule::{Action, CommandSpec};
 
     use super::*;
 
@@ -199,8 +234,22 @@ mod tests {
         full().map(|room| Room { free: 0, ..room })
     }
 
-    fn is_ready(future: impl Future<Output = ()>) -> bool {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+    fn assignment(job: &str, text_bytes: usize) -> Assignment {
+        let command = CommandSpec { argv: vec!["x".repeat(text_bytes)], ..CommandSpec::default() };
+        let json = serde_json::json!({
+            "job": job, "run": 1, "attempt": 1, "token": 1, "scheduled": "2027-01-01T00:00:00Z",
+            "action": Action::Command(command),
+        });
+
+        serde_json::from_value(json).unwrap()
+    }
+
+    fn runtime() -> tokio::runtime::Runtime {
+        tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap()
+    }
+
+    fn is_ready(future: impl Future) -> bool {
+        let runtime = runtime();
         let _context = runtime.enter();
 
         pin!(future).poll(&mut Context::from_waker(Waker::noop())).is_ready()
@@ -209,7 +258,7 @@ mod tests {
     /// Starts as many requests of `job` as need not wait.
     fn start_all(share: &'static MemoryShare, job: &str) -> Vec<Allowance> {
         let start = || {
-            let mut allowance = share.enter(job.into(), 0);
+            let mut allowance = share.enter(&assignment(job, 0))?;
             is_ready(allowance.start()).then_some(allowance)
         };
 
@@ -230,17 +279,16 @@ mod tests {
     }
 
     #[test]
-    fn long_bodies_take_turns_without_room() {
+    fn only_one_long_body_at_a_time_is_stored_without_room() {
         static SHARE: MemoryShare = MemoryShare::new();
         let mut requests = start_all(&SHARE, "report");
 
         room::with_source(exhausted, || {
-            assert!(is_ready(requests[0].extend()));
-            assert!(!is_ready(requests[1].extend()));
+            assert!(runtime().block_on(requests[1].extend()));
+            assert!(!runtime().block_on(requests[0].extend()));
 
-            requests.swap(0, 1);
             requests.truncate(1);
-            assert!(is_ready(requests[0].extend()));
+            assert!(runtime().block_on(requests[0].extend()));
         });
     }
 
@@ -249,12 +297,16 @@ mod tests {
         static SHARE: MemoryShare = MemoryShare::new();
 
         room::with_source(exhausted, || {
-            assert_eq!(start_all(&SHARE, "mail").len(), 1);
+            let running = start_all(&SHARE, "mail");
+            assert_eq!(running.len(), 1);
 
-            let waiting = SHARE.enter("mail".into(), 2 * MAX_WAITING_BYTES);
-            assert!(!is_ready(SHARE.accepts_more()));
+            let waiting = SHARE.enter(&assignment("mail", 2 * MAX_WAITING_BYTES));
+            assert!(waiting.is_some() && !is_ready(SHARE.pace_poll()));
+            assert!(SHARE.enter(&assignment("mail", 1)).is_none());
+            assert!(SHARE.enter(&assignment("other", 1)).is_some());
+
             drop(waiting);
-            assert!(is_ready(SHARE.accepts_more()));
+            assert!(is_ready(SHARE.pace_poll()));
         });
     }
 }

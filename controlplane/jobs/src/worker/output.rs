@@ -25,6 +25,8 @@ const END: usize = 64 << 10;
 const NOTE: [&str; 2] = ["\n[corelane: ", " bytes are left out here]\n"];
 /// The second part of [`NOTE`] if not even the end of the output has room.
 const DISK_FULL_NOTE: &str = " bytes are left out, since the disk is nearly full]\n";
+/// The same, if the node has had no memory for the rest of a response.
+const NO_MEMORY_NOTE: &str = " bytes are left out, since memory is short]\n";
 /// Maximum number of digits of the byte count in the truncation notice, [`NOTE`].
 const DIGITS: usize = 20;
 
@@ -195,11 +197,19 @@ impl Output {
         self.append(&masked);
     }
 
-    /// Waits for the disk while the node's room is short, so that no further output queues up.
-    pub(super) async fn wait_for_room(&self) {
-        if room::is_short() {
-            let _ = self.disk.submit(|| ()).await;
+    /// Whether more output may be written. While the node's room is short, none may queue up for the disk.
+    pub(super) async fn has_room(&self) -> bool {
+        if !room::is_short() {
+            return true;
         }
+
+        self.disk.flush().await;
+        !self.disk.is_stalled()
+    }
+
+    /// Notes that the last `bytes` of the output were not written.
+    pub(super) fn note_lack_of_memory(&mut self, bytes: usize) {
+        self.write(format!("{}{bytes}{NO_MEMORY_NOTE}", NOTE[0]).as_bytes());
     }
 
     /// Lets readers see the output before the attempt ends.

@@ -125,23 +125,27 @@ async fn exchange(
     let mut publish = pin!(sleep(PUBLISH_DELAY));
     let mut is_published = false;
     let mut body_bytes = 0;
+    let mut left_out = 0;
     loop {
         tokio::select! {
             chunk = response.chunk() => {
                 let Some(chunk) = chunk.map_err(incomplete)? else { break };
 
                 body_bytes += chunk.len();
-                if body_bytes > SHORT_BODY_BYTES {
-                    allowance.extend().await;
-                    output.wait_for_room().await;
-                }
-                output.write(&chunk);
+                let is_stored = body_bytes <= SHORT_BODY_BYTES
+                    || left_out == 0 && allowance.extend().await && output.has_room().await;
+
+                if is_stored { output.write(&chunk) } else { left_out += chunk.len() }
             }
             () = &mut publish, if !is_published => {
                 output.publish();
                 is_published = true;
             }
         }
+    }
+
+    if left_out > 0 {
+        output.note_lack_of_memory(left_out);
     }
 
     let ending = if status.is_success() { Ending::Succeeded } else { Ending::Failed };

@@ -99,7 +99,7 @@ impl<T: Transport> Worker<T> {
             self.position.set(Poll { channel, received: poll.received + orders.len() as u64 });
             orders.into_iter().for_each(|order| self.execute(order));
 
-            memory_share::REQUESTS.accepts_more().await;
+            memory_share::REQUESTS.pace_poll().await;
         }
     }
 
