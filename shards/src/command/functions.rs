@@ -10,8 +10,10 @@ use store::rdb::{libraries_payload, parse_libraries};
 
 use super::catalog_changes::apply_once;
 use super::types::options::is;
+use super::working_memory::ask;
 use super::{CommandError, Context};
-use crate::script::{Libraries, read_metadata};
+use crate::reply::Reply;
+use crate::script::{Libraries, Library, read_metadata};
 
 type Done = Result<(), CommandError>;
 
@@ -128,6 +130,9 @@ pub(super) fn flush(c: &mut Context<'_>) -> Done {
 }
 
 pub(super) fn dump(c: &mut Context<'_>) -> Done {
+    // The reply is a copy of the payload.
+    ask(2 * c.shard.store.catalog.section_len(Section::Library))?;
+
     let codes = c.shard.store.catalog.iter(Section::Library).map(|(_, code)| code);
     c.reply.bulk(&libraries_payload(codes));
     Ok(())
@@ -173,33 +178,34 @@ pub(super) fn list(c: &mut Context<'_>) -> Done {
     let matching = c.shard.scripts.libraries.iter().filter(|library| {
         pattern.is_none_or(|pattern| glob::matches(pattern, &library.name, true))
     });
-    let reply = &mut *c.reply;
-    reply.array(matching.clone().count());
-    for library in matching {
-        reply.map(3 + usize::from(with_code));
-        for word in [&b"library_name"[..], &library.name, b"engine", b"LUA", b"functions"] {
-            reply.bulk(word);
-        }
-        reply.array(library.functions.len());
-        for function in &library.functions {
-            reply.map(3);
-            [&b"name"[..], &function.script.text, b"description"]
-                .iter()
-                .for_each(|it| reply.bulk(it));
-            match &function.description {
-                Some(description) => reply.bulk(description),
-                None => reply.null(),
-            }
-            reply.bulk(b"flags");
-            reply.set(function.flags.len());
-            function.flags.iter().for_each(|flag| reply.simple(flag));
-        }
-        if with_code {
-            reply.bulk(b"library_code");
-            reply.bulk(&library.source.text);
-        }
+
+    c.reply.guarded(|reply| {
+        reply.array(matching.clone().count());
+        matching.for_each(|library| encode_library(reply, library, with_code));
+    })
+}
+
+fn encode_library(reply: &mut Reply, library: &Library, with_code: bool) {
+    reply.map(3 + usize::from(with_code));
+    for word in [&b"library_name"[..], &library.name, b"engine", b"LUA", b"functions"] {
+        reply.bulk(word);
     }
-    Ok(())
+    reply.array(library.functions.len());
+    for function in &library.functions {
+        reply.map(3);
+        [&b"name"[..], &function.script.text, b"description"].iter().for_each(|it| reply.bulk(it));
+        match &function.description {
+            Some(description) => reply.bulk(description),
+            None => reply.null(),
+        }
+        reply.bulk(b"flags");
+        reply.set(function.flags.len());
+        function.flags.iter().for_each(|flag| reply.simple(flag));
+    }
+    if with_code {
+        reply.bulk(b"library_code");
+        reply.bulk(&library.source.text);
+    }
 }
 
 pub(super) fn stats(c: &mut Context<'_>) -> Done {

@@ -126,7 +126,7 @@ fn admit_retaining(
     now: Now,
     reply: &mut Reply,
 ) -> bool {
-    if has_room_to_keep(session, spec, retained_bytes(shard, node, spec, args)) {
+    if has_room_to_keep(shard, session, spec, retained_bytes(shard, node, spec, args)) {
         return true;
     }
 

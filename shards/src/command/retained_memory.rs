@@ -1,16 +1,17 @@
 //! How commands ask for the state that they keep outside the keys: watches, subscriptions, tracking
-//! prefixes, awaited keys, the names of clients, and ACL users.
+//! prefixes, awaited keys, the names of clients, ACL users and function libraries.
 //!
 //! The client's shard asks for all shards before the command starts, so it runs on all or on none. The
-//! users of a journal, a snapshot or another node never pass here.
+//! definitions of a journal, a snapshot or a replica's primary never pass here.
 
 #![forbid(unsafe_code)]
 
 use base::room::{self, Need, STEP_BYTES};
-use store::Section;
+use store::rdb::library_lengths;
+use store::{Catalog, Section};
 
-use super::server::acl_file;
-use super::{Args, CommandError, CommandSpec, NodeApi, Shard};
+use super::server::{acl_file, definitions};
+use super::{Args, CommandError, CommandSpec, Group, NodeApi, Shard};
 use crate::reply::Reply;
 use crate::session::Session;
 
@@ -20,6 +21,10 @@ pub const DISCARDED_WATCH: &[u8] = b"(WATCH discarded for lack of memory)";
 
 /// The memory of a name in one table, besides its text.
 const ENTRY_BYTES: usize = 192;
+/// The memory of a library on one shard, besides the copies of its code.
+const LIBRARY_BYTES: usize = 2 << 10;
+/// The copies of a library's code that one shard makes: stored, as source, as tokens, and compiled twice.
+const CODE_COPIES: usize = 8;
 /// A client with less state may use the reserve, so that ordinary clients work on a full node.
 const SMALL_SESSION_BYTES: usize = 4 << 10;
 /// A name of a client up to this length needs no room. Libraries set it while they connect.
@@ -35,8 +40,37 @@ pub(super) fn retained_bytes(
     match spec.name {
         "acl|load" => acl_file::load_bytes(shard, node),
         "acl|save" | "config|rewrite" => acl_file::save_bytes(shard),
+        "function|load" | "function|restore" => library_bytes(shard, spec, args),
+        "cl.define" => definitions::added_code(shard, args).map(|len| code_bytes(shard, len)).sum(),
         _ => kept_bytes(shard, spec, args),
     }
+}
+
+/// The estimated memory that FUNCTION LOAD or FUNCTION RESTORE takes on all shards.
+pub(super) fn library_bytes(shard: &Shard, spec: &CommandSpec, args: &Args<'_>) -> usize {
+    if spec.name == "function|load" {
+        return code_bytes(shard, args.at(args.len() - 1).len());
+    }
+
+    let lengths = library_lengths(args.at(2), room::left(Need::Work) / CODE_COPIES);
+    lengths.into_iter().map(|len| code_bytes(shard, len)).sum()
+}
+
+/// The estimated memory of a library or script of `len` bytes on all shards.
+fn code_bytes(shard: &Shard, len: usize) -> usize {
+    usize::from(shard.partition.shards()) * (LIBRARY_BYTES + CODE_COPIES * len)
+}
+
+/// The memory that the catalog must leave free once it has grown by `added` bytes. A large one takes
+/// neither the room for its own copies, nor any other that the node keeps.
+pub(super) fn room_beside_catalog(shard: &Shard, added: usize) -> usize {
+    let for_copies = Catalog::room_for_copies(shard.store.catalog.encoded_len() + added);
+    if for_copies == 0 {
+        return 0;
+    }
+
+    // The node's figure includes the catalog, but not its latest changes.
+    room::current().map_or(0, |room| for_copies.max(room.kept_for_copies as usize))
 }
 
 /// The estimated memory that a command keeps of its arguments on all shards.
@@ -81,16 +115,37 @@ fn revokes(rule: &[u8]) -> bool {
 }
 
 /// Whether the node has room for `bytes` more that the command `spec` of this client keeps.
-pub(super) fn has_room_to_keep(session: &Session, spec: &CommandSpec, bytes: usize) -> bool {
+pub(super) fn has_room_to_keep(
+    shard: &Shard,
+    session: &Session,
+    spec: &CommandSpec,
+    bytes: usize,
+) -> bool {
     let is_small = bytes < STEP_BYTES && session.memory() < SMALL_SESSION_BYTES;
 
     if bytes == 0 {
         true
-    } else if is_small && !spec.changes_catalog() {
+    } else if spec.changes_catalog() {
+        let need = if spec.group == Group::Scripting { Need::Write } else { Need::Buffer };
+
+        room::has(need, bytes.saturating_add(room_beside_catalog(shard, 0)))
+    } else if is_small {
         room::with_reserve(|| room::take(bytes))
     } else {
         room::has(Need::Buffer, bytes)
     }
+}
+
+/// Like [`has_room_to_keep`], for FUNCTION LOAD or FUNCTION RESTORE.
+#[cold]
+pub(super) fn has_room_for_libraries(shard: &Shard, spec: &CommandSpec, args: &Args<'_>) -> bool {
+    let bytes = library_bytes(shard, spec, args) + room_beside_catalog(shard, 0);
+    let has_room = room::has(Need::Write, bytes);
+
+    if !has_room {
+        shard.refused_bytes.set(bytes);
+    }
+    has_room
 }
 
 /// Whether the node has room for a command to wait for its keys, as BLPOP does.

@@ -12,6 +12,7 @@ use base::room::{self, Need};
 use store::Key;
 
 use super::policy::RequestPolicy;
+use super::retained_memory::room_beside_catalog;
 use super::working_memory::{ELEMENT_BYTES, ask};
 use super::{
     Args, Availability, CommandError, CommandSpec, Context, Flags, Flow, Group, NodeApi, OwnedArgs,
@@ -384,7 +385,9 @@ fn reply(
 pub(super) fn load(c: &mut Context<'_>) -> Done {
     // Clients load their scripts again at each start, also on a full node.
     let is_known = c.shard.scripts.by_text(c.args.at(2)).is_some();
-    if !is_known && !room::has(Need::Write, SCRIPT_COPIES * c.args.at(2).len()) {
+    let len = c.args.at(2).len();
+    let kept = if c.shard.stores_scripts() { room_beside_catalog(c.shard, len) } else { 0 };
+    if !is_known && !room::has(Need::Write, SCRIPT_COPIES * len + kept) {
         return Err(CommandError::NoRoom);
     }
 
@@ -416,8 +419,7 @@ pub(super) fn debug(c: &mut Context<'_>) -> Done {
 pub(super) fn show(c: &mut Context<'_>) -> Done {
     let script = from_hex(c.args.at(2)).and_then(|sha| c.shard.scripts.get(&sha));
     let script = script.ok_or(NO_SCRIPT)?;
-    c.reply.bulk(&script.text);
-    Ok(())
+    c.reply.guarded(|reply| reply.bulk(&script.text))
 }
 
 pub(super) fn flush(c: &mut Context<'_>) -> Done {

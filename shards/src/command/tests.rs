@@ -1,6 +1,7 @@
 //! In-process tests that send commands to one shard and check the replies.
 
 mod audit;
+mod catalog_memory;
 mod changes;
 mod connections;
 mod definitions;

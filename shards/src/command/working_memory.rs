@@ -11,9 +11,10 @@ use store::journal::NAME_COPIES;
 use store::snapshot::pauses_writes;
 
 use super::connection::transaction;
+use super::retained_memory::{has_room_for_libraries, library_bytes};
 use super::{
     Args, CommandError, CommandSpec, Context, Flags, Group, MIN_ASKING_REPLY_BYTES, RequestPolicy,
-    Shard,
+    Shard, resolve,
 };
 use crate::reply::{Guard, LONG_BYTES, Mark, Recipient, Reply, small_work_bytes};
 use crate::session::{Session, Transaction};
@@ -110,7 +111,7 @@ pub fn needs_reservation(shard: &Shard, args: &Args<'_>) -> bool {
 pub fn reserve_for_operation(
     shard: &Shard,
     session: &Session,
-    spec: &CommandSpec,
+    spec: &'static CommandSpec,
     args: &Args<'_>,
 ) -> Result<Reservation, CommandError> {
     let queued_bytes = session.transaction.as_ref().map_or(0, |it| it.bytes);
@@ -126,12 +127,13 @@ pub fn reserve_for_operation(
 fn reserve_for_long_operation(
     shard: &Shard,
     session: &Session,
-    spec: &CommandSpec,
+    spec: &'static CommandSpec,
     args: &Args<'_>,
 ) -> Result<Reservation, CommandError> {
     /// The memory of a queued command in the state of an operation, besides its arguments.
     const COMMAND_BYTES: usize = 512;
 
+    let spec = if spec.group == Group::Scripting { resolve(spec, args) } else { spec };
     let copy_bytes = |args: &Args<'_>| {
         args.from(0).map(|arg| arg.len() + ELEMENT_BYTES / 2).sum::<usize>()
             - args.large_value_bytes()
@@ -407,12 +409,16 @@ impl Shard {
     #[inline]
     pub(super) fn has_room_to_store(&self, spec: &CommandSpec, args: &Args<'_>) -> bool {
         self.memory_ceiling == 0
-            || args.len() <= FEW_ARGS && args.blobs().is_empty()
+            || args.len() <= FEW_ARGS && args.blobs().is_empty() && spec.group != Group::Scripting
             || self.has_room_to_store_long(spec, args)
     }
 
     #[inline(never)]
     fn has_room_to_store_long(&self, spec: &CommandSpec, args: &Args<'_>) -> bool {
+        if spec.changes_catalog() && !has_room_for_libraries(self, spec, args) {
+            return false;
+        }
+
         let received = args.from(1).map(<[u8]>::len).sum();
         let claimed = self.write_bytes(spec, args) + name_copy_bytes(spec, args);
 
@@ -497,6 +503,7 @@ impl Shard {
             _ if matches!(spec.name, "hsetex" | "bitfield") => {
                 overhead + (copies + 1) * (bytes + args.len() * args.at(1).len())
             }
+            Group::Scripting if spec.changes_catalog() => library_bytes(self, spec, args),
             Group::Json | Group::Generic => overhead + (copies + EXPANSION) * bytes,
             _ => overhead + (copies + 1) * bytes,
         }

@@ -448,7 +448,7 @@ fn serve() {
         match (request, script) {
             (Request::End, _) => return,
             (Request::Load, Some(script)) => {
-                let refused = state.function(&script).err();
+                let refused = state.load(&script).err();
                 let needs_heap_trim = refused.is_some() && state.clean_up();
                 // SAFETY: as above.
                 let exchange = unsafe { &mut *exchange };

@@ -49,7 +49,7 @@ pub(crate) use caller::ScriptEvent;
 pub use engine::DEFAULT_MEMORY_LIMIT;
 pub(crate) use engine::NO_ROOM_SUFFIX;
 pub use key_analysis::Reach;
-pub(crate) use library::{Libraries, read_metadata};
+pub(crate) use library::{Libraries, Library, read_metadata};
 pub(crate) use run::check_function_key_count;
 pub use run::{Limits, RunControl, ScriptRequest, ScriptRun, check_key_count};
 pub use sha1::{Sha, from_hex, hex};

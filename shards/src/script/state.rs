@@ -6,7 +6,9 @@
 
 use std::collections::HashMap;
 use std::hash::BuildHasherDefault;
+use std::sync::{Arc, Weak};
 
+use base::room::{self, Need};
 use mlua::chunk::ChunkMode;
 use mlua::{Function, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value, ffi};
 
@@ -17,6 +19,7 @@ use super::library::Registration;
 use super::sha1::Sha;
 use super::text::Script;
 use super::{FirstBytes, api, bits, json, msgpack, packing, patterns};
+use crate::command::CommandError;
 
 /// Maximum compiled scripts per state. The cache is cleared when it is full.
 const COMPILED_MAX: usize = 512;
@@ -24,6 +27,18 @@ const COMPILED_MAX: usize = 512;
 const KEPT_BYTES: usize = 8 << 20;
 /// The same while the node is short of memory.
 const KEPT_IN_SHORTAGE_BYTES: usize = 2 << 20;
+/// Length of code from which a state asks for room before it compiles its own copy.
+const MIN_ASKING_CODE_BYTES: usize = 4 << 10;
+/// The memory of compiled code and of the compiler's buffers, as a multiple of the text.
+const COMPILED_COPIES: usize = 4;
+
+/// A function library that a Lua state has evaluated.
+struct LoadedLibrary {
+    /// Dead once the library has been removed or replaced.
+    source: Weak<Script>,
+    /// The Lua functions by name.
+    callbacks: Table,
+}
 
 /// Lua registry references that running scripts need.
 #[derive(Clone, Copy, Debug, Default)]
@@ -49,9 +64,8 @@ pub(super) struct State {
     /// A Lua function like `pcall`, under which the called function yields periodically like a
     /// script.
     interruptible: Function,
-    /// For each function library that this Lua state has evaluated, by its SHA-1: a table from
-    /// function name to Lua function.
-    libraries: HashMap<Sha, Table, BuildHasherDefault<FirstBytes>>,
+    /// The function libraries that this Lua state has evaluated, by their SHA-1.
+    libraries: HashMap<Sha, LoadedLibrary, BuildHasherDefault<FirstBytes>>,
 }
 
 /// A new Lua state with the results of `prelude.lua`.
@@ -117,8 +131,10 @@ impl State {
     /// `register_function` calls.
     pub(super) fn load_library(
         &mut self,
-        source: &Script,
+        source: &Arc<Script>,
     ) -> Result<(Table, Vec<Registration>), String> {
+        self.libraries.retain(|_, library| library.source.strong_count() > 0);
+
         let failed = |reason: String| format!("ERR Error registering functions: {reason}");
         let chunk = compile(&self.lua, source.code(), "@user_function", &self.environment)
             .map_err(|reason| format!("ERR Error compiling function: {reason}"))?;
@@ -145,28 +161,40 @@ impl State {
         if self.libraries.len() == COMPILED_MAX {
             self.libraries.clear();
         }
-        self.libraries.insert(source.sha, callbacks.clone());
+        let library =
+            LoadedLibrary { source: Arc::downgrade(source), callbacks: callbacks.clone() };
+        self.libraries.insert(source.sha, library);
         Ok((callbacks, registrations.map_err(|error| failed(message(&error)))?))
     }
 
     /// Returns the Lua function that the library `source` registers under `name`.
-    fn callback(&mut self, source: &Script, name: &[u8]) -> Result<Function, String> {
+    fn callback(&mut self, source: &Arc<Script>, name: &[u8]) -> Result<Function, String> {
         let callbacks = match self.libraries.get(&source.sha) {
-            Some(callbacks) => callbacks.clone(),
-            None => self.load_library(source)?.0,
+            Some(library) => library.callbacks.clone(),
+            None if has_room_to_compile(source) => self.load_library(source)?.0,
+            None => return Err(CommandError::NO_ROOM.into()),
         };
         let callback = self.lua.create_string(name).and_then(|name| callbacks.raw_get(name));
         callback.map_err(|error| format!("ERR the function could not be run: {}", message(&error)))
     }
 
     /// Returns the compiled function of a script, or the error reply.
-    pub(super) fn function(&mut self, script: &Script) -> Result<Function, String> {
+    fn function(&mut self, script: &Script) -> Result<Function, String> {
         if let Some(source) = &script.library {
             return self.callback(source, &script.text);
         }
         if let Some(function) = self.compiled.get(&script.sha) {
             return Ok(function.clone());
         }
+        if !has_room_to_compile(script) {
+            return Err(CommandError::NO_ROOM.into());
+        }
+
+        self.load(script)
+    }
+
+    /// Compiles and caches a script without asking for room, or returns the error reply.
+    pub(super) fn load(&mut self, script: &Script) -> Result<Function, String> {
         let function = compile(&self.lua, script.code(), "@user_script", &self.environment)
             .map_err(|reason| format!("ERR Error compiling script (new function): {reason}"))?;
         if self.compiled.len() == COMPILED_MAX {
@@ -199,6 +227,15 @@ impl State {
         let _ = self.lua.set_memory_limit(DEFAULT_MEMORY_LIMIT);
         is_large
     }
+}
+
+/// Whether one more Lua state may compile a known script or library.
+#[cold]
+fn has_room_to_compile(source: &Script) -> bool {
+    let len = source.text.len();
+
+    len < MIN_ASKING_CODE_BYTES
+        || room::with_reserve(|| room::has(Need::Work, COMPILED_COPIES * len))
 }
 
 /// Extracts the message of a Lua error.

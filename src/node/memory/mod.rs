@@ -197,8 +197,10 @@ impl Watch {
             let longest = held.keys.min(LONGEST_ELEMENT.bytes() as u64);
             let key_shards = self.sum(|shard| shard.shard_stats.key_shards.get()).max(1);
             let longest_name = held.keys.min(LONGEST_ELEMENT.name_bytes() as u64);
+            let catalog_bytes = store::Catalog::total_bytes() / self.shards.len();
             let kept = policy::room_for_copies(longest, key_shards, reading.limit)
                 .max(policy::room_for_removal(longest_name, reading.limit))
+                + store::Catalog::room_for_copies(catalog_bytes) as u64
                 + policy::room_for_clients(self.clients())
                 + self.task_reserve.follow(
                     TASK_MEMORY.needed_for_change(),

@@ -89,9 +89,15 @@ impl RunningNode {
         true
     }
 
-    /// The memory of the keys on all shards.
+    /// The memory of the keys on all shards, and that which a successor needs for users and functions.
     pub(super) fn key_bytes(&self) -> u64 {
-        self.shards.handles.iter().map(|it| it.shard_stats.memory_used_bytes.get()).sum()
+        /// A definition is transferred, stored, and parsed or compiled.
+        const CATALOG_COPIES: usize = 5;
+
+        let shards = self.shards.handles.iter();
+        let keys: u64 = shards.map(|it| it.shard_stats.memory_used_bytes.get()).sum();
+
+        keys + (CATALOG_COPIES * store::Catalog::total_bytes()) as u64
     }
 
     fn has_room_for_keys(&self) -> bool {

@@ -84,7 +84,8 @@ impl OutgoingWalk {
             *warn_at = Nanos(u64::MAX);
             tracing::warn!(
                 "cannot send the keys to another node: too little free memory for a copy of a \
-                 collection's longest element; delete keys or raise the limit"
+                 collection's longest element, or of the users and functions; delete keys or \
+                 raise the limit"
             );
         }
     }

@@ -25,8 +25,8 @@ use crate::snapshot_file::{FinishedSnapshot, SnapshotWriter, remove_outdated};
 /// A buffer that a long element has enlarged beyond this is freed, not reused.
 const MAX_KEPT_CHUNK_BYTES: usize = 512 << 10;
 
-const NO_ROOM: &str = "too little free memory for a copy of a collection's longest element; \
-    delete keys or raise the limit";
+const NO_ROOM: &str = "too little free memory for a copy of a collection's longest element, \
+    or of the users and functions; delete keys or raise the limit";
 
 const LOG_TARGET: &str = "dataplane::storage::snapshots";
 

@@ -105,7 +105,7 @@ fn has_room_to_queue(
     let added = retained_bytes(shard, node, spec, args);
     transaction.kept_bytes = transaction.kept_bytes.saturating_add(added);
     let bytes = transaction.kept_bytes;
-    has_room_to_keep(session, spec, bytes)
+    has_room_to_keep(shard, session, spec, bytes)
 }
 
 impl Transaction {

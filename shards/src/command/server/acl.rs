@@ -175,9 +175,10 @@ pub(crate) fn list(c: &mut Context<'_>) -> Done {
 }
 
 pub(crate) fn users(c: &mut Context<'_>) -> Done {
-    c.reply.array(c.shard.users.count());
-    c.shard.users.all().into_iter().for_each(|user| c.reply.bulk(&user.name));
-    Ok(())
+    c.reply.guarded(|reply| {
+        reply.array(c.shard.users.count());
+        c.shard.users.all().into_iter().for_each(|user| reply.bulk(&user.name));
+    })
 }
 
 pub(crate) fn whoami(c: &mut Context<'_>) -> Done {

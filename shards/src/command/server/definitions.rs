@@ -15,7 +15,7 @@ use store::{STORED_SCRIPT_PREFIX, Section};
 
 use super::acl::{close_clients, close_denied_subscribers};
 use crate::acl::{BACKUP_USER, DEFAULT_USER};
-use crate::command::{Availability, CommandError, Context, Shard};
+use crate::command::{Args, Availability, CommandError, Context, Shard};
 use crate::reply::Reply;
 use crate::script::{Script, from_hex, hex};
 use crate::session::Session;
@@ -32,6 +32,9 @@ pub(in crate::command) const MAX_REMOVED_SCRIPTS: usize =
 /// Size at which a CL.DEFINE request, which shares ACL users, function libraries and scripts
 /// between primaries, is full. The remaining ones go into the next request.
 const REQUEST_BYTES: usize = 1 << 20;
+/// Maximum size of the libraries and scripts in a `CL.DEFINE MERGE` with ACL users. That request may
+/// revoke rights, so even a full primary accepts it.
+const CODE_BYTES_BESIDE_USERS: usize = 4 << 10;
 
 /// Identifies an ACL user, function library or script that the primaries share, by its kind and
 /// name.
@@ -141,6 +144,18 @@ impl<'a> SharedDefinitions<'a> {
             let entry = DefinitionEntry { section: *section, name, body, time: stamp.time };
             stamp.describes(body).then_some(entry)
         });
+
+        // Users come first.
+        let mut has_users = false;
+        let mut code_bytes = 0;
+        let entries = entries.take_while(|entry| {
+            match entry.section {
+                Section::User => has_users = true,
+                _ => code_bytes += entry.body.len(),
+            }
+            !has_users || code_bytes <= CODE_BYTES_BESIDE_USERS
+        });
+
         request(b"MERGE", entries)
     }
 
@@ -225,6 +240,25 @@ pub(in crate::command) fn may_define(session: &Session) -> bool {
     session.is_remote || session.username() == BACKUP_USER
 }
 
+/// The lengths of the new or longer libraries and scripts in a CL.DEFINE that needs room for them.
+/// The other primary repeats a request that is refused.
+pub(in crate::command) fn added_code(
+    shard: &Shard,
+    args: &Args<'_>,
+) -> impl Iterator<Item = usize> {
+    let local = SharedDefinitions::of(shard);
+    let mut payload = Bytes(args.at(2));
+    let entries: Vec<_> = std::iter::from_fn(|| DefinitionEntry::decode(&mut payload)).collect();
+
+    let needs_room = args.at(1) == b"MERGE" && entries.iter().all(|it| it.section != Section::User);
+    let is_added = move |it: &DefinitionEntry<'_>| {
+        it.body.len() > local.body(it.section, it.name).len()
+            && local.stamp(it.section, it.name) < Some(it.stamp())
+    };
+
+    entries.into_iter().filter(move |it| needs_room && is_added(it)).map(|it| it.body.len())
+}
+
 pub(crate) fn define(c: &mut Context<'_>) -> Result<(), CommandError> {
     if !may_define(c.session) {
         return Err(CommandError::Text("ERR Only the nodes of a cluster may send this command"));
@@ -292,7 +326,7 @@ impl Shard {
 
     /// Whether this node is a primary that may currently write loaded scripts, and the version
     /// records of shared users, libraries and scripts, to its journal.
-    fn stores_scripts(&self) -> bool {
+    pub(in crate::command) fn stores_scripts(&self) -> bool {
         self.replication.as_ref().is_some_and(|it| it.topology.incompatible_node.is_none())
             && self.availability == Availability::Open
     }

@@ -80,7 +80,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .forward(ProxyRoute::AnyPrimary, RelayRoute::Primary)
         .doc("6.0.0", "O(1)", "Returns the user of the connection."),
     command("cl.define", 3, "( STAMP | MERGE ) <definitions>", definitions::define)
-        .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::NO_MULTI, Flags::SKIP_MONITOR, Flags::SKIP_SLOWLOG], KeySpec::NONE)
+        .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::NO_MULTI, Flags::SKIP_MONITOR, Flags::SKIP_SLOWLOG, Flags::KEEPS_ARGS], KeySpec::NONE)
         .forward(ProxyRoute::Unsupported, RelayRoute::Opaque)
         .request_policy(RequestPolicy::AllShards(ResponsePolicy::Catalog))
         .doc("0.2.0", "O(N) in the size of the definitions", "Carries users, functions and scripts \

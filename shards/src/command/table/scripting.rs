@@ -96,13 +96,13 @@ pub(super) const ALL: &[CommandSpec] = &[
         .tips(&["nondeterministic_output_order"])
         .doc("7.0.0", "O(N) in the number of functions", "Lists libraries and their functions."),
     command("function|load", -3, "[ REPLACE ] <function-code>", functions::load)
-        .is(Group::Scripting, &[Flags::WRITE, Flags::DENYOOM, Flags::NOSCRIPT], KeySpec::NONE)
+        .is(Group::Scripting, &[Flags::WRITE, Flags::DENYOOM, Flags::NOSCRIPT, Flags::KEEPS_ARGS], KeySpec::NONE)
         .forward(ProxyRoute::All(Combine::First), RelayRoute::Primary)
         .request_policy(CATALOG)
         .tips(ALL_SHARDS)
         .doc("7.0.0", "O(N) in the length of the code", "Stores a library."),
     command("function|restore", -3, "<serialized-value> [ FLUSH | APPEND | REPLACE ]", functions::restore)
-        .is(Group::Scripting, &[Flags::WRITE, Flags::DENYOOM, Flags::NOSCRIPT], KeySpec::NONE)
+        .is(Group::Scripting, &[Flags::WRITE, Flags::DENYOOM, Flags::NOSCRIPT, Flags::KEEPS_ARGS], KeySpec::NONE)
         .forward(ProxyRoute::All(Combine::First), RelayRoute::Primary)
         .request_policy(CATALOG)
         .tips(ALL_SHARDS)

@@ -31,8 +31,8 @@ pub(crate) use json::{JsonCursor, put_json, put_json_part};
 pub(crate) use part::PartWriter;
 pub use payload::{
     PayloadError, import_libraries, import_payload, is_newer_payload, libraries_payload,
-    parse_libraries, parse_payload, parse_payload_within, seal_payload, stream_commands,
-    stream_payload, value_payload,
+    library_lengths, parse_libraries, parse_payload, parse_payload_within, seal_payload,
+    stream_commands, stream_payload, value_payload,
 };
 pub use read::{RdbError, RdbReader};
 pub use sketch::sketch_payload;

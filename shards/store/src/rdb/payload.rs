@@ -177,15 +177,31 @@ pub fn parse_libraries(payload: &[u8]) -> Result<Vec<Vec<u8>>, PayloadError> {
 /// # Errors
 /// If the payload is damaged.
 pub fn import_libraries(payload: &[u8]) -> Result<Vec<Vec<u8>>, PayloadError> {
+    decode_libraries(payload, MAX_VALUE_BYTES)
+}
+
+/// The length of each library in a payload of FUNCTION DUMP. If they cannot be decoded within `budget`
+/// bytes, returns one upper bound for all.
+pub fn library_lengths(payload: &[u8], budget: usize) -> Vec<usize> {
+    /// Three bytes of LZF expand to at most 264.
+    const MAX_EXPANSION: usize = 88;
+
+    match decode_libraries(payload, budget.min(MAX_VALUE_BYTES)) {
+        Ok(codes) => codes.iter().map(Vec::len).collect(),
+        Err(PayloadError::Footer) => Vec::new(),
+        Err(PayloadError::Format) => vec![MAX_EXPANSION * payload.len()],
+    }
+}
+
+fn decode_libraries(payload: &[u8], mut budget: usize) -> Result<Vec<Vec<u8>>, PayloadError> {
     let (mut body, version) = unseal(payload)?;
     let mut codes = Vec::new();
-    let mut total = 0;
 
     while let Some(first) = body.split_off_first() {
         let mut reader = RdbReader::without_header(&mut body, version);
-        reader.budget = MAX_VALUE_BYTES.saturating_sub(total);
+        reader.budget = budget;
         let code = reader.value(kind::STRING);
-        total = MAX_VALUE_BYTES - reader.budget;
+        budget = reader.budget;
         match (*first, code) {
             (mark::FUNCTION, Ok(Value::String(code))) => codes.push(code),
             _ => return Err(PayloadError::Format),

@@ -20,7 +20,7 @@ use crate::store::{LongStrings, ScanCursor, Store};
 pub(super) const STEP_BYTES: usize = 64 << 10;
 /// Maximum bytes copied per snapshot step, unless a single entry is larger: about 50 us.
 const MAX_STEP_BYTES: usize = 128 << 10;
-/// A longer step, which a key with a long name causes, asks for room.
+/// A longer step, which a large catalog or a key with a long name causes, asks for room.
 const MAX_UNASKED_BYTES: usize = 1 << 20;
 /// Maximum entries per snapshot step: about 30 us, or twice that with the largest inline values.
 const STEP_ENTRIES: usize = 256;
@@ -50,9 +50,13 @@ pub struct Walk {
     under_way: Option<WholeValues>,
     has_catalog: bool,
     strings: LongStrings,
-    /// Whether a step waits until the node has room for the copy of a long element.
+    /// Whether a step waits until the node has room for the copy of a long element or the catalog.
     asks_for_room: bool,
     lacks_room: bool,
+}
+
+fn claim_copy(bytes: usize) -> bool {
+    bytes <= MAX_UNASKED_BYTES || room::with_reserve(|| room::claim(Need::Work, bytes))
 }
 
 impl Walk {
@@ -91,7 +95,7 @@ impl Walk {
         Self { asks_for_room: true, ..self }
     }
 
-    /// Whether the last step has left its chunk empty, because a copy of a long element may not fit.
+    /// Whether the last step has left its chunk empty, because a long copy may not fit.
     pub fn lacks_room(&self) -> bool {
         self.lacks_room
     }
@@ -114,12 +118,19 @@ impl Walk {
         now_at: Position,
         chunk: &mut Chunk,
     ) -> Result<(), SlotId> {
+        let needs_catalog = self.has_catalog && self.next == ScanCursor(0);
+        let catalog_bytes = store.catalog.encoded_len();
+
+        self.lacks_room = needs_catalog && self.asks_for_room && !claim_copy(catalog_bytes);
+        if self.lacks_room {
+            chunk.continues = true;
+            return Ok(());
+        }
+
         let outcome = self.take_chunk(store, recorder, now_at, chunk);
-        if self.has_catalog
-            && outcome.is_ok()
-            && !chunk.continues
-            && chunk.head.from == ScanCursor(0)
-        {
+        if needs_catalog && outcome.is_ok() && !chunk.continues {
+            // A buffer that grows would take up to twice the claim.
+            chunk.records.encoded().reserve_exact(catalog_bytes);
             store.catalog.records().for_each(|record| chunk.records.push(&record));
             chunk.head.len = chunk.records.len() as u64;
         }
@@ -175,9 +186,8 @@ impl Walk {
     /// Claims the room for a copy of the weighed entries before `to`.
     fn claim_step(&self, to: ScanCursor) -> bool {
         let entries = self.weights.iter().filter(|(at, ..)| *at < to);
-        let bytes = entries.map(|(_, bytes, _)| bytes).sum();
 
-        bytes <= MAX_UNASKED_BYTES || room::with_reserve(|| room::claim(Need::Work, bytes))
+        claim_copy(entries.map(|(_, bytes, _)| bytes).sum())
     }
 
     /// Shortens the scan cursor range `from..to` to fit one snapshot step's byte budget, and

@@ -49,6 +49,9 @@ pub enum DumpError {
     /// A value in this slot is about to change, and exceeds [`Store::limit_dump_copies`].
     #[error("a large value in slot {0} has changed while it was read")]
     LargeValueChanged(u16),
+    /// The node has no room for a copy of the function libraries.
+    #[error("the export was aborted because the node has no memory to copy its functions")]
+    NoRoomForLibraries,
 }
 
 /// One chunk of a dump.
@@ -360,10 +363,17 @@ impl Store {
     /// Adds the function libraries to the RDB dump that `client` is reading. Call this on only one
     /// shard, since all shards have the same libraries.
     pub fn add_libraries_to_dump(&mut self, client: ClientId) {
-        if let Some(dump) = self.dumps.iter_mut().find(|dump| dump.client == client) {
-            self.catalog
-                .iter(Section::Library)
-                .for_each(|(_, code)| dump.out.entries.add_library(code));
+        let Some(dump) = self.dumps.iter_mut().find(|dump| dump.client == client) else { return };
+
+        // The reader makes a second copy.
+        let bytes = 2 * self.catalog.section_len(Section::Library);
+        if bytes > STEP_BYTES && !room::with_reserve(|| room::has(Need::Work, bytes)) {
+            dump.failure = Some(DumpError::NoRoomForLibraries);
+            return;
+        }
+
+        for (_, code) in self.catalog.iter(Section::Library) {
+            dump.out.entries.add_library(code);
         }
     }
 
