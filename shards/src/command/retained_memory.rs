@@ -7,12 +7,13 @@
 #![forbid(unsafe_code)]
 
 use base::room::{self, Need, STEP_BYTES};
-use store::rdb::library_lengths;
+use store::rdb::{PayloadError, import_libraries_within};
 use store::{Catalog, Section};
 
 use super::server::{acl_file, definitions};
 use super::{Args, CommandError, CommandSpec, Group, NodeApi, Shard};
 use crate::reply::Reply;
+use crate::script::compiled_bytes;
 use crate::session::Session;
 
 /// The name of the command that stands in for a WATCH which was discarded for lack of memory, like
@@ -23,8 +24,6 @@ pub const DISCARDED_WATCH: &[u8] = b"(WATCH discarded for lack of memory)";
 const ENTRY_BYTES: usize = 192;
 /// The memory of a library on one shard, besides the copies of its code.
 const LIBRARY_BYTES: usize = 2 << 10;
-/// The copies of a library's code that one shard makes: stored, as source, as tokens, and compiled twice.
-const CODE_COPIES: usize = 8;
 /// A client with less state may use the reserve, so that ordinary clients work on a full node.
 const SMALL_SESSION_BYTES: usize = 4 << 10;
 /// A name of a client up to this length needs no room. Libraries set it while they connect.
@@ -41,24 +40,39 @@ pub(super) fn retained_bytes(
         "acl|load" => acl_file::load_bytes(shard, node),
         "acl|save" | "config|rewrite" => acl_file::save_bytes(shard),
         "function|load" | "function|restore" => library_bytes(shard, spec, args),
-        "cl.define" => definitions::added_code(shard, args).map(|len| code_bytes(shard, len)).sum(),
+        "cl.define" => {
+            definitions::added_code(shard, args).map(|code| code_bytes(shard, code)).sum()
+        }
         _ => kept_bytes(shard, spec, args),
     }
 }
 
 /// The estimated memory that FUNCTION LOAD or FUNCTION RESTORE takes on all shards.
 pub(super) fn library_bytes(shard: &Shard, spec: &CommandSpec, args: &Args<'_>) -> usize {
+    /// Three bytes of LZF expand to at most 264.
+    const MAX_EXPANSION: usize = 88;
+    /// The least memory of a library, as a multiple of its code.
+    const MIN_COPIES: usize = 8;
+
     if spec.name == "function|load" {
-        return code_bytes(shard, args.at(args.len() - 1).len());
+        return code_bytes(shard, args.at(args.len() - 1));
     }
 
-    let lengths = library_lengths(args.at(2), room::left(Need::Work) / CODE_COPIES);
-    lengths.into_iter().map(|len| code_bytes(shard, len)).sum()
+    // Libraries beyond this budget would have no room to be compiled.
+    let budget = room::left(Need::Work).min(u32::MAX as usize) / MIN_COPIES;
+    let payload = args.at(2);
+
+    match import_libraries_within(payload, budget) {
+        Ok(codes) => codes.iter().map(|code| code_bytes(shard, code)).sum(),
+        // The command itself reports a damaged payload.
+        Err(PayloadError::Footer) => 0,
+        Err(PayloadError::Format) => MIN_COPIES * MAX_EXPANSION * payload.len(),
+    }
 }
 
-/// The estimated memory of a library or script of `len` bytes on all shards.
-fn code_bytes(shard: &Shard, len: usize) -> usize {
-    usize::from(shard.partition.shards()) * (LIBRARY_BYTES + CODE_COPIES * len)
+/// The estimated memory of a library on all shards. Each compiles it twice, first to check it.
+fn code_bytes(shard: &Shard, code: &[u8]) -> usize {
+    usize::from(shard.partition.shards()) * (LIBRARY_BYTES + 2 * compiled_bytes(code))
 }
 
 /// The memory that the catalog must leave free once it has grown by `added` bytes. A large one takes

@@ -21,7 +21,9 @@ use super::{
 use crate::blocking::BlockedCommand;
 use crate::multi_shard::ScriptContext;
 use crate::reply::Reply;
-use crate::script::{Limits, Reach, Script, ScriptRequest, ScriptRun, Scripts, from_hex, hex};
+use crate::script::{
+    Limits, Reach, Script, ScriptRequest, ScriptRun, Scripts, compiled_bytes, from_hex, hex,
+};
 use crate::session::{ReplyMode, ServerMode, Session};
 use crate::slot::slot_of;
 use crate::stripes::StripeSet;
@@ -384,10 +386,10 @@ fn reply(
 
 pub(super) fn load(c: &mut Context<'_>) -> Done {
     // Clients load their scripts again at each start, also on a full node.
-    let is_known = c.shard.scripts.by_text(c.args.at(2)).is_some();
-    let len = c.args.at(2).len();
-    let kept = if c.shard.stores_scripts() { room_beside_catalog(c.shard, len) } else { 0 };
-    if !is_known && !room::has(Need::Write, SCRIPT_COPIES * len + kept) {
+    let text = c.args.at(2);
+    let is_known = c.shard.scripts.by_text(text).is_some();
+    let kept = if c.shard.stores_scripts() { room_beside_catalog(c.shard, text.len()) } else { 0 };
+    if !is_known && !room::has(Need::Write, compiled_bytes(text) + kept) {
         return Err(CommandError::NoRoom);
     }
 

@@ -53,6 +53,7 @@ pub(crate) use library::{Libraries, Library, read_metadata};
 pub(crate) use run::check_function_key_count;
 pub use run::{Limits, RunControl, ScriptRequest, ScriptRun, check_key_count};
 pub use sha1::{Sha, from_hex, hex};
+pub(crate) use state::compiled_bytes;
 pub use steps::disable_core_yields;
 pub use text::{Script, ScriptFlags};
 

@@ -29,8 +29,6 @@ const KEPT_BYTES: usize = 8 << 20;
 const KEPT_IN_SHORTAGE_BYTES: usize = 2 << 20;
 /// Length of code from which a state asks for room before it compiles its own copy.
 const MIN_ASKING_CODE_BYTES: usize = 4 << 10;
-/// The memory of compiled code and of the compiler's buffers, as a multiple of the text.
-const COMPILED_COPIES: usize = 4;
 
 /// A function library that a Lua state has evaluated.
 struct LoadedLibrary {
@@ -229,13 +227,22 @@ impl State {
     }
 }
 
+/// The estimated memory that it takes to analyze, compile and keep `code`.
+pub(crate) fn compiled_bytes(code: &[u8]) -> usize {
+    const TEXT_COPIES: usize = 4;
+    /// The tokens, instructions and closures of dense code far exceed its text.
+    const PUNCTUATION_BYTES: usize = 64;
+
+    let punctuation = code.iter().filter(|byte| byte.is_ascii_punctuation()).count();
+
+    TEXT_COPIES * code.len() + PUNCTUATION_BYTES * punctuation
+}
+
 /// Whether one more Lua state may compile a known script or library.
 #[cold]
 fn has_room_to_compile(source: &Script) -> bool {
-    let len = source.text.len();
-
-    len < MIN_ASKING_CODE_BYTES
-        || room::with_reserve(|| room::has(Need::Work, COMPILED_COPIES * len))
+    source.text.len() < MIN_ASKING_CODE_BYTES
+        || room::with_reserve(|| room::has(Need::Work, compiled_bytes(&source.text)))
 }
 
 /// Extracts the message of a Lua error.

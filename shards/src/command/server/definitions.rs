@@ -240,12 +240,12 @@ pub(in crate::command) fn may_define(session: &Session) -> bool {
     session.is_remote || session.username() == BACKUP_USER
 }
 
-/// The lengths of the new or longer libraries and scripts in a CL.DEFINE that needs room for them.
+/// The code of the new or longer libraries and scripts in a CL.DEFINE that needs room for them.
 /// The other primary repeats a request that is refused.
-pub(in crate::command) fn added_code(
+pub(in crate::command) fn added_code<'a>(
     shard: &Shard,
-    args: &Args<'_>,
-) -> impl Iterator<Item = usize> {
+    args: &Args<'a>,
+) -> impl Iterator<Item = &'a [u8]> {
     let local = SharedDefinitions::of(shard);
     let mut payload = Bytes(args.at(2));
     let entries: Vec<_> = std::iter::from_fn(|| DefinitionEntry::decode(&mut payload)).collect();
@@ -256,7 +256,7 @@ pub(in crate::command) fn added_code(
             && local.stamp(it.section, it.name) < Some(it.stamp())
     };
 
-    entries.into_iter().filter(move |it| needs_room && is_added(it)).map(|it| it.body.len())
+    entries.into_iter().filter(move |it| needs_room && is_added(it)).map(|it| it.body)
 }
 
 pub(crate) fn define(c: &mut Context<'_>) -> Result<(), CommandError> {

@@ -21,9 +21,10 @@ fn units<const FREE: u64>() -> Option<Room> {
 
 fn load(number: usize) -> String {
     let text = "x".repeat(100_000);
-    let code = format!("redis.register_function('f{number}',function()return#'{text}'end)");
+    let callback = format!("function()return#'{text}'end");
+    let fields = format!("function_name='f{number}',flags={{'allow-oom'}},callback={callback}");
 
-    format!("FUNCTION LOAD #!lua\\_name=l{number}\n{code}")
+    format!("FUNCTION LOAD #!lua\\_name=l{number}\nredis.register_function{{{fields}}}")
 }
 
 fn client_with_libraries(count: usize) -> Client {
@@ -103,11 +104,30 @@ fn a_restore_asks_for_its_compiled_libraries() {
 }
 
 #[test]
+fn a_library_of_dense_code_asks_for_its_memory() {
+    let functions = (0..2_000).map(|number| {
+        format!("redis.register_function('f{number}', function(k, a) return #k + a[1] end)\n")
+    });
+    let code = format!("#!lua name=dense\n{}", functions.collect::<String>());
+    let words = [&b"FUNCTION"[..], b"LOAD", code.as_bytes()];
+
+    let mut client = client_with_libraries(1);
+    let owned = OwnedArgs::of(&words);
+    let spec = resolve(lookup(b"function").unwrap(), &owned.as_args());
+    let asked = client.shard.write_bytes(spec, &owned.as_args());
+
+    let peak = peak_growth(|| assert!(client.run(&words, false).bytes.starts_with(b"$")));
+    assert!((peak..3 * peak).contains(&asked), "asks for {asked}, takes {peak}");
+}
+
+#[test]
 fn another_lua_state_asks_before_it_compiles_a_library() {
     let mut client = client_with_libraries(1);
     client.run_line("SCRIPT FLUSH");
 
-    assert!(with_source(units::<1>, || client.run_line("FCALL f0 0")).starts_with("-OOM"));
+    let refused = with_source(units::<1>, || client.run_line("FCALL f0 0"));
+    assert_eq!(refused, format!("-{}", CommandError::NO_ROOM));
+
     assert_eq!(with_source(units::<3>, || client.run_line("FCALL f0 0")), ":100000");
 }
 

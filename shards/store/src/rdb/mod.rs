@@ -30,8 +30,8 @@ pub use json::json_payload;
 pub(crate) use json::{JsonCursor, put_json, put_json_part};
 pub(crate) use part::PartWriter;
 pub use payload::{
-    PayloadError, import_libraries, import_payload, is_newer_payload, libraries_payload,
-    library_lengths, parse_libraries, parse_payload, parse_payload_within, seal_payload,
+    PayloadError, import_libraries, import_libraries_within, import_payload, is_newer_payload,
+    libraries_payload, parse_libraries, parse_payload, parse_payload_within, seal_payload,
     stream_commands, stream_payload, value_payload,
 };
 pub use read::{RdbError, RdbReader};

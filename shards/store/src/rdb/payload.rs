@@ -177,23 +177,17 @@ pub fn parse_libraries(payload: &[u8]) -> Result<Vec<Vec<u8>>, PayloadError> {
 /// # Errors
 /// If the payload is damaged.
 pub fn import_libraries(payload: &[u8]) -> Result<Vec<Vec<u8>>, PayloadError> {
-    decode_libraries(payload, MAX_VALUE_BYTES)
+    import_libraries_within(payload, MAX_VALUE_BYTES)
 }
 
-/// The length of each library in a payload of FUNCTION DUMP. If they cannot be decoded within `budget`
-/// bytes, returns one upper bound for all.
-pub fn library_lengths(payload: &[u8], budget: usize) -> Vec<usize> {
-    /// Three bytes of LZF expand to at most 264.
-    const MAX_EXPANSION: usize = 88;
-
-    match decode_libraries(payload, budget.min(MAX_VALUE_BYTES)) {
-        Ok(codes) => codes.iter().map(Vec::len).collect(),
-        Err(PayloadError::Footer) => Vec::new(),
-        Err(PayloadError::Format) => vec![MAX_EXPANSION * payload.len()],
-    }
-}
-
-fn decode_libraries(payload: &[u8], mut budget: usize) -> Result<Vec<Vec<u8>>, PayloadError> {
+/// Like [`import_libraries`], for libraries that expand to at most `budget` bytes.
+///
+/// # Errors
+/// If the payload is damaged or exceeds the budget.
+pub fn import_libraries_within(
+    payload: &[u8],
+    mut budget: usize,
+) -> Result<Vec<Vec<u8>>, PayloadError> {
     let (mut body, version) = unseal(payload)?;
     let mut codes = Vec::new();
 
