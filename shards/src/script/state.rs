@@ -231,7 +231,7 @@ impl State {
 pub(crate) fn compiled_bytes(code: &[u8]) -> usize {
     const TEXT_COPIES: usize = 4;
     /// The tokens, instructions and closures of dense code far exceed its text.
-    const PUNCTUATION_BYTES: usize = 64;
+    const PUNCTUATION_BYTES: usize = 128;
 
     let punctuation = code.iter().filter(|byte| byte.is_ascii_punctuation()).count();
 

@@ -106,7 +106,7 @@ fn a_restore_asks_for_its_compiled_libraries() {
 #[test]
 fn a_library_of_dense_code_asks_for_its_memory() {
     let functions = (0..2_000).map(|number| {
-        format!("redis.register_function('f{number}', function(k, a) return #k + a[1] end)\n")
+        format!("redis.register_function('g{number}', function(k, a) return #k + a[1] end)\n")
     });
     let code = format!("#!lua name=dense\n{}", functions.collect::<String>());
     let words = [&b"FUNCTION"[..], b"LOAD", code.as_bytes()];
