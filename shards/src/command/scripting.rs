@@ -12,6 +12,7 @@ use base::room::{self, Need};
 use store::Key;
 
 use super::policy::RequestPolicy;
+use super::retained_memory::room_beside_catalog;
 use super::working_memory::{ELEMENT_BYTES, ask};
 use super::{
     Args, Availability, CommandError, CommandSpec, Context, Flags, Flow, Group, NodeApi, OwnedArgs,
@@ -20,7 +21,9 @@ use super::{
 use crate::blocking::BlockedCommand;
 use crate::multi_shard::ScriptContext;
 use crate::reply::Reply;
-use crate::script::{Limits, Reach, Script, ScriptRequest, ScriptRun, Scripts, from_hex, hex};
+use crate::script::{
+    Limits, Reach, Script, ScriptRequest, ScriptRun, Scripts, compiled_bytes, from_hex, hex,
+};
 use crate::session::{ReplyMode, ServerMode, Session};
 use crate::slot::slot_of;
 use crate::stripes::StripeSet;
@@ -397,8 +400,10 @@ fn reply(
 
 pub(super) fn load(c: &mut Context<'_>) -> Done {
     // Clients load their scripts again at each start, also on a full node.
-    let is_known = c.shard.scripts.by_text(c.args.at(2)).is_some();
-    if !is_known && !room::has(Need::Write, SCRIPT_COPIES * c.args.at(2).len()) {
+    let text = c.args.at(2);
+    let is_known = c.shard.scripts.by_text(text).is_some();
+    let kept = if c.shard.stores_scripts() { room_beside_catalog(c.shard, text.len()) } else { 0 };
+    if !is_known && !room::has(Need::Write, compiled_bytes(text) + kept) {
         return Err(CommandError::NoRoom);
     }
 
@@ -430,8 +435,7 @@ pub(super) fn debug(c: &mut Context<'_>) -> Done {
 pub(super) fn show(c: &mut Context<'_>) -> Done {
     let script = from_hex(c.args.at(2)).and_then(|sha| c.shard.scripts.get(&sha));
     let script = script.ok_or(NO_SCRIPT)?;
-    c.reply.bulk(&script.text);
-    Ok(())
+    c.reply.guarded(|reply| reply.bulk(&script.text))
 }
 
 pub(super) fn flush(c: &mut Context<'_>) -> Done {

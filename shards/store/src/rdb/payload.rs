@@ -177,15 +177,25 @@ pub fn parse_libraries(payload: &[u8]) -> Result<Vec<Vec<u8>>, PayloadError> {
 /// # Errors
 /// If the payload is damaged.
 pub fn import_libraries(payload: &[u8]) -> Result<Vec<Vec<u8>>, PayloadError> {
+    import_libraries_within(payload, MAX_VALUE_BYTES)
+}
+
+/// Like [`import_libraries`], for libraries that expand to at most `budget` bytes.
+///
+/// # Errors
+/// If the payload is damaged or exceeds the budget.
+pub fn import_libraries_within(
+    payload: &[u8],
+    mut budget: usize,
+) -> Result<Vec<Vec<u8>>, PayloadError> {
     let (mut body, version) = unseal(payload)?;
     let mut codes = Vec::new();
-    let mut total = 0;
 
     while let Some(first) = body.split_off_first() {
         let mut reader = RdbReader::without_header(&mut body, version);
-        reader.budget = MAX_VALUE_BYTES.saturating_sub(total);
+        reader.budget = budget;
         let code = reader.value(kind::STRING);
-        total = MAX_VALUE_BYTES - reader.budget;
+        budget = reader.budget;
         match (*first, code) {
             (mark::FUNCTION, Ok(Value::String(code))) => codes.push(code),
             _ => return Err(PayloadError::Format),
