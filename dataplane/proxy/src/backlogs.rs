@@ -1,10 +1,10 @@
-//! The connections that hold unsent bytes, and their reset when the node's memory ends.
+//! The connections that hold unsent or unparsed bytes, and their reset when the node's memory ends.
 
 use driver::{ConnKey, Driver};
 
 use super::{Context, HttpProxy, ProxyError};
 
-/// The unsent bytes of a connection.
+/// The unsent bytes of a connection, and a client's incomplete or pipelined requests.
 #[derive(Clone, Copy, Debug)]
 pub struct Backlog {
     /// The connection. For a TCP relay, it is the client's.
@@ -17,7 +17,7 @@ impl HttpProxy {
     /// The backlogs of all connections over TCP.
     pub fn backlogs(&self) -> impl Iterator<Item = Backlog> {
         let h1 = &self.h1;
-        let clients = h1.clients.iter().map(|it| Backlog { conn: it.key, bytes: it.out.pending() });
+        let clients = h1.clients.iter().map(|it| Backlog { conn: it.key, bytes: it.buffered() });
         let backends =
             h1.backends.iter().map(|it| Backlog { conn: it.key, bytes: it.out.pending() });
 

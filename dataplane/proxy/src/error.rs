@@ -132,7 +132,7 @@ causes! {
     NoDescriptor 503 "no_descriptor": "The node has no free file descriptor for a connection to the backend.";
     NoPort 503 "no_port": "The node has no free local port for a connection to the backend (EADDRNOTAVAIL).";
     TooManyClients 503 "too_many_clients": "The node has reached its maximum number of clients.";
-    NoMemory 503 "no_memory": "The node has no memory left for another connection.";
+    NoMemory 503 "no_memory": "The node has no memory left for this connection or request.";
     Draining 503 "draining": "The node is shutting down.";
     Truncated 0 "truncated": "The backend ended its response too early.";
     Stalled 0 "stalled": "The backend stopped sending in the middle of its response.";

@@ -73,6 +73,14 @@ impl Input {
 }
 
 impl<'a> Located<'a> {
+    /// The location of the bytes after the first `len`.
+    pub(super) fn skip(self, len: usize) -> Self {
+        match self {
+            Self::Driver(recv_buffer, at) => Self::Driver(recv_buffer, at + len),
+            Self::Memory(bytes) => Self::Memory(&bytes[len..]),
+        }
+    }
+
     #[inline(always)]
     pub(super) fn get(self, driver: &'a impl Driver) -> &'a [u8] {
         match self {

@@ -74,6 +74,7 @@ mod rls;
 mod rule_phases;
 pub mod script_policy;
 mod shared_counters;
+mod shortage;
 mod spool;
 mod state;
 mod stream_requests;
@@ -182,6 +183,7 @@ pub struct HttpProxy {
     io: Io,
     backends: Backends,
     admission: Admission,
+    shortage: shortage::Shortage,
     /// Decides whether the event loop waits for more events.
     pub batching: Batching,
     limit_checks: PendingLimitChecks,
@@ -241,6 +243,7 @@ impl HttpProxy {
             io: Io::new(now.mono),
             backends: Backends::new(now.mono),
             admission: Admission { descriptors: setup.descriptors, ..Admission::default() },
+            shortage: shortage::Shortage::default(),
             batching: Batching::default(),
             limit_checks: PendingLimitChecks::default(),
             pending_requests: PendingRequests::default(),
@@ -387,6 +390,7 @@ impl HttpProxy {
         self.stats.lost_lines.add(self.observers.log.send_batch(self.now.mono));
         self.stats.lost_spans.add(self.observers.traces.spans.send_batch(self.now.mono));
         self.io.track_burst(&self.stats);
+        self.follow_shortage(capacity);
 
         self.resumable.end_turn();
         if cfg!(debug_assertions) {

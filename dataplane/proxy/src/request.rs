@@ -22,7 +22,7 @@ use super::phases::{Incoming, Resume, Stop};
 use super::policy::limit_headers;
 use super::policy::limits::Buckets;
 use super::rls::RLS_LISTENER;
-use super::{HttpProxy, grpc};
+use super::{HttpProxy, grpc, shortage};
 use crate::Context;
 
 /// Body bytes that are read and dropped after an early response, so that an HTTP/1 connection can
@@ -253,6 +253,12 @@ impl HttpProxy {
             self.auth.restart(exchange, self.served.get(), &mut self.subrequests);
             self.filters.end(exchange, &mut self.cache, &mut self.io.buffers, self.now.mono);
         }
+        if let Err(error) = shortage::admit_message(held.len()) {
+            self.io.buffers.put(&mut held);
+            self.respond_with_error(id, error);
+            return self.resume_downstream(id);
+        }
+
         match http_codec::request(
             &held,
             &mut HeadScan::default(),

@@ -91,7 +91,7 @@ impl HttpProxy {
         let (io, replay) = (&mut self.io, &mut exchange.attempt.replay);
         let Some(Upstream::Http1(key)) = exchange.attempt.upstream else {
             replay.start(&mut io.buffers, write);
-            replay.push_queued_body(&mut io.buffers, kept_body, kept_body.len());
+            replay.push_unsent_body(kept_body);
             text.clear();
             self.open_h2_stream(id);
             return Ok(());

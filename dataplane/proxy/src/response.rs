@@ -12,7 +12,7 @@ use super::exchange::{Downstream, ExchangeId};
 use super::grpc::GrpcStatus;
 use super::input::BodyData;
 use super::state::Scratch;
-use crate::{Context, Direction, early_response};
+use crate::{Context, Direction, early_response, shortage};
 
 const LOG_TARGET: &str = "dataplane::proxy::upstream";
 
@@ -89,6 +89,7 @@ impl HttpProxy {
         if may_retry && is_listed() {
             return Err(Rejection::Retry(head.status));
         }
+        shortage::admit_response(exchange.downstream, &head).map_err(Rejection::Invalid)?;
         if head.status == 101 || request.is_grpc && !head.is_interim() {
             self.run_early_response_scripts(id, head.status, bytes).map_err(Rejection::Invalid)?;
         }
@@ -286,7 +287,10 @@ impl HttpProxy {
     ) {
         if !matches!(
             error,
-            ProxyError::EarlySwitch | ProxyError::UnreadableUsage | ProxyError::LuaError
+            ProxyError::EarlySwitch
+                | ProxyError::UnreadableUsage
+                | ProxyError::LuaError
+                | ProxyError::NoMemory
         ) {
             self.attempts().blame(id, error);
         }

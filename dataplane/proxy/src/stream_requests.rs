@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use driver::{ConnKey, Driver, PACKET_BODY_BYTES};
-use http_codec::h2::StreamId;
+use http_codec::h2::{ErrorCode, StreamId};
 use http_codec::{HeadScan, ParseError, RequestHead, Version};
 
 use crate::error::ProxyError;
@@ -36,6 +36,10 @@ impl HttpProxy {
         request: StreamRequest,
         text: &[u8],
     ) {
+        if !self.admit_request(text.len()) {
+            return self.refuse_stream(request.key, request.stream);
+        }
+
         let parsed = http_codec::request(
             text,
             &mut HeadScan::default(),
@@ -60,6 +64,19 @@ impl HttpProxy {
             return self.respond_with_error(id, ProxyError::Misdirected);
         }
         self.route_request(cx, id, Located::Memory(text), &head, Resume::Start);
+    }
+
+    /// Resets a new stream for which there is no room, with the code that allows a retry. Error
+    /// responses for thousands of streams would take megabytes themselves.
+    #[cold]
+    pub(crate) fn refuse_stream(&mut self, key: ConnKey, stream: StreamId) {
+        self.observers.errors.add(ProxyError::NoMemory);
+
+        if key.is_socketless() {
+            self.h3.refuse(key, stream);
+        } else if let Some((codec, out)) = self.h2.writer(&mut self.io, key, 0) {
+            codec.reset(out, stream, ErrorCode::REFUSED_STREAM);
+        }
     }
 
     /// Responds with an error to a request that is well-formed in its own version, but fails the
@@ -89,6 +106,8 @@ impl HttpProxy {
         data: &[u8],
         trailers: Option<&[u8]>,
     ) -> Result<(), ProxyError> {
+        self.admit_request_data(id, data.len())?;
+
         // A request that was routed again without its body is complete before its stream ends.
         let exchange = self.exchanges.get(id).filter(|it| !it.request.is_complete);
         let Some(exchange) = exchange else { return Ok(()) };

@@ -1,7 +1,10 @@
-//! How far the proxy reads ahead when the node lacks the memory for all of its requests to stall.
+//! How far the proxy reads ahead when the node lacks the memory for all of its requests to stall,
+//! and what it refuses without any room.
 
 use dataplane::shard::MemoryLimits;
 use driver::RECEIVE_BUFFER_BYTES;
+use driver::sim::Read;
+use shards::room::{Room, with_source};
 
 use super::scene::Scene;
 
@@ -16,6 +19,16 @@ pub(super) const REQUEST: &[u8] = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n";
 const CROWD: usize = 4;
 /// More short responses than a new backend connection receives one buffer at a time.
 const WARM_UP_RESPONSES: usize = 8;
+
+/// A node that is mostly filled with keys, and has this many KiB left. Work stops at 4,096.
+pub(super) fn free_kib<const KIB: u64>() -> Option<Room> {
+    Some(Room { free: KIB << 10, unit: 2 << 20, has_mostly_keys: true, kept_for_copies: 0 })
+}
+
+/// The number of `no_memory` errors.
+pub(super) fn refusals(scene: &Scene) -> u64 {
+    scene.0.causes().filter(|(cause, _)| *cause == "no_memory").map(|(_, count)| count).sum()
+}
 
 pub(super) fn scene(seed: u64) -> Scene {
     let scene = Scene::configured(ROUTE, 1 << 20, seed);
@@ -146,4 +159,58 @@ fn a_pooled_connection_is_not_paced_after_the_shortage() {
     };
 
     assert!((0..64).any(takes_several));
+}
+
+#[test]
+fn pipelined_requests_without_room_get_503_and_their_connection_lives_on() {
+    let mut scene = scene(1);
+    let client = scene.connect();
+
+    // A backend connection alone would still have room.
+    with_source(free_kib::<4_100>, || scene.write(client, &REQUEST.repeat(3)));
+
+    let (responses, state) = scene.read(client);
+    assert_eq!(String::from_utf8(responses).unwrap().matches("HTTP/1.1 503").count(), 3);
+    assert_eq!(state, Read::Open);
+    assert_eq!(refusals(&scene), 3);
+
+    with_source(free_kib::<5_000>, || scene.write(client, REQUEST));
+    assert!(scene.0.net.borrow_mut().next_connect().is_some());
+}
+
+#[test]
+fn incomplete_heads_are_reset_without_room() {
+    let mut scene = scene(1);
+    let clients = [(); 8].map(|()| scene.connect());
+    let head = format!("GET / HTTP/1.1\r\nCookie: {}", "c".repeat(10_000));
+
+    clients.iter().for_each(|client| scene.write(*client, head.as_bytes()));
+    assert!(clients.iter().all(|client| scene.read(*client).1 == Read::Open));
+
+    with_source(free_kib::<0>, || {
+        for client in clients {
+            scene.0.net.borrow_mut().write(client, &[b'c'; 10_000]);
+            scene.settle();
+        }
+    });
+    assert!(clients.iter().all(|client| scene.read(*client).1 != Read::Open));
+}
+
+#[test]
+fn idle_backend_connections_close_soon_while_the_memory_is_short() {
+    let is_kept = |source: fn() -> Option<Room>| {
+        let mut scene = scene(1);
+        limit_unsent(&scene, 1);
+
+        with_source(source, || {
+            let (_, backend) = request(&mut scene);
+            scene.write(backend, b"HTTP/1.1 204 No Content\r\n\r\n");
+            scene.pass(2);
+
+            scene.read(backend).1 == Read::Open
+        })
+    };
+
+    assert!(is_kept(free_kib::<10_000>));
+    assert!(!is_kept(free_kib::<7_000>));
 }

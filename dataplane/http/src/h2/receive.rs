@@ -114,6 +114,11 @@ impl<T: Copy> Connection<T> {
             || matches!(self.reader.state, State::Payload(FrameHeader { kind: frame::HEADERS, .. }))
     }
 
+    /// The buffered bytes of an incomplete frame and header block.
+    pub fn unparsed(&self) -> usize {
+        self.reader.partial.len() + self.reader.headers.fragment_bytes()
+    }
+
     /// Advances by one state. `offset` is the position of `rest` in the caller's input.
     #[inline]
     fn step(&mut self, rest: &mut &[u8], offset: usize, io: &mut Io<'_>) -> Outcome<T> {

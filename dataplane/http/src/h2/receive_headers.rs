@@ -48,6 +48,10 @@ impl HeaderReader {
         self.incomplete.is_some()
     }
 
+    pub(super) fn fragment_bytes(&self) -> usize {
+        self.fragments.len()
+    }
+
     pub(super) fn shrink(&mut self) {
         self.fragments.shrink_to_fit();
     }

@@ -17,6 +17,7 @@ use crate::heavy::cost;
 use crate::input::BodyData;
 use crate::output::Output;
 use crate::responder::Responder;
+use crate::shortage;
 
 /// Input bytes that a body filter processes per step. An encoder takes about 50 us for this amount.
 pub(super) const FILTER_STEP_BYTES: usize = 8 << 10;
@@ -246,6 +247,8 @@ impl BodyStream {
 
     /// Passes the next chunk of the response body through the body filter, if any, to the client.
     fn copy_piece(&mut self, out: &mut Responder<'_>) -> Result<Step, ProxyError> {
+        shortage::admit_message(self.next_copy_len(out.exchange.downstream))?;
+
         match (&mut self.source, &mut self.filter) {
             (Source::Cached(reader), None) => return cached_step(out, reader),
             (Source::Cached(reader), Some(filter)) => return encoded_step(out, reader, filter),
@@ -326,6 +329,18 @@ impl BodyStream {
             out.write_data(BodyData::copied(data), is_last);
         }
         Ok(step)
+    }
+
+    /// The most bytes that the next step copies for a client.
+    fn next_copy_len(&self, to: Downstream) -> usize {
+        let left = match (&self.source, to) {
+            // It is sent from the cache's memory.
+            (Source::Cached(_), Downstream::Http1(_)) if self.filter.is_none() => 0,
+            (Source::Backend { .. }, _) if !self.is_spooled() => 0,
+            (source, _) => source.remaining().unwrap_or(u64::MAX),
+        };
+
+        left.saturating_add(self.queued() as u64).min(self.step_bytes()) as usize
     }
 
     fn step_bytes(&self) -> u64 {

@@ -1,5 +1,7 @@
 //! A copy of the request, from which a retry is sent.
 
+use base::room::{self, Need};
+
 use crate::buffers::Buffers;
 
 /// Maximum body bytes buffered for a retry. A request that has sent more cannot be retried.
@@ -30,7 +32,7 @@ impl Replay {
         (self.is_kept, self.head_len) = (true, self.bytes.len());
     }
 
-    /// Appends body bytes, or discards the replay buffer if it would exceed its limit.
+    /// Appends body bytes, or discards the replay buffer if it would exceed its limit or the room.
     #[inline]
     pub(crate) fn push_body(&mut self, buffers: &mut Buffers, bytes: &[u8]) {
         self.push_queued_body(buffers, bytes, 0);
@@ -44,9 +46,18 @@ impl Replay {
         if !self.is_kept {
             return;
         }
-        if self.bytes.len() - self.head_len + bytes.len() > MAX_REPLAY_BYTES + unsent {
+
+        let len = self.bytes.len() + bytes.len();
+        let lacks_room = || len > self.bytes.capacity() && !room::has(Need::Buffer, len);
+        if len - self.head_len > MAX_REPLAY_BYTES + unsent || lacks_room() {
             return self.discard(buffers);
         }
+        self.bytes.extend_from_slice(bytes);
+    }
+
+    /// Appends the start of a body that has yet to be sent from this buffer, whatever its size.
+    #[inline]
+    pub(crate) fn push_unsent_body(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
     }
 

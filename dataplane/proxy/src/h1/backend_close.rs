@@ -258,7 +258,8 @@ impl HttpProxy {
         };
 
         self.stats.idle_upstreams.set(self.backends.pool.idle() as u64);
-        let idle = IdlePeriod { deadline: deadline.min(latest), ..idle };
+        let deadline = self.shortage.idle_deadline(deadline.min(latest), self.now.mono);
+        let idle = IdlePeriod { deadline, ..idle };
         self.park_backend(cx, backend, State::Idle, idle);
     }
 

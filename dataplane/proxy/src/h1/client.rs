@@ -142,6 +142,11 @@ impl ClientConn {
         !self.input.bytes.is_empty()
     }
 
+    /// The bytes of unsent output and unparsed input.
+    pub(crate) fn buffered(&self) -> usize {
+        self.out.pending() + self.input.bytes.len()
+    }
+
     /// Whether the client has neither an open request nor unparsed input.
     pub(crate) fn is_between_requests(&self) -> bool {
         self.exchange().is_none() && !self.has_input()

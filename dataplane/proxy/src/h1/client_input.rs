@@ -187,9 +187,15 @@ impl HttpProxy {
         client.response = ResponseFraming { body: Framing::None, keep_alive: head.keep_alive };
         let (origin, is_complete) =
             ((Downstream::Http1(key), client.peer.clone()), client.body.is_done());
+
+        let has_room = self.admit_request(head.len);
         let id = self.open_exchange(origin, source.get(cx.driver), head, is_complete);
         if let Some(client) = self.h1.clients.get(key) {
             client.stage = Stage::Exchange(id);
+        }
+
+        if !has_room {
+            return self.respond_with_error(id, ProxyError::NoMemory);
         }
         self.route_request(cx, id, source, head, Resume::Start);
     }

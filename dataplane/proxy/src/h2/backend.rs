@@ -68,6 +68,9 @@ impl HttpProxy {
                 Ok(Some(head)) => break ResponseHead { version: Version::Http2, ..head },
                 Err(Rejection::Retry(status)) if self.retry_after_status(cx, id, status) => return,
                 Err(Rejection::Retry(_)) => {}
+                Err(Rejection::Invalid(error @ ProxyError::NoMemory)) => {
+                    return self.response_invalid(cx, id, error);
+                }
                 Ok(None) | Err(Rejection::Invalid(_)) => {
                     return self.response_invalid(cx, id, ProxyError::BadResponse);
                 }

@@ -171,7 +171,7 @@ impl Connections {
     pub(super) fn backlogs(&self) -> impl Iterator<Item = crate::Backlog> {
         self.table.iter().map(|conn| crate::Backlog {
             conn: conn.key,
-            bytes: conn.out.pending() + conn.codec.queued(),
+            bytes: conn.out.pending() + conn.codec.queued() + conn.codec.unparsed(),
         })
     }
 

@@ -16,10 +16,13 @@ use crate::Context;
 use crate::error::ProxyError;
 use crate::heavy::{Visit, cost};
 use crate::peer::{Peer, QuicHandshake};
+use crate::shortage;
 use crate::stream_requests::StreamRequest;
 
 /// Bytes that are read from a stream at a time.
 const READ_BYTES: usize = 32 << 10;
+/// The memory of a received STREAM frame that fills its datagram.
+const FRAME_BYTES: usize = 2 << 10;
 /// Requests after which a connection is closed, so that 32 bits can number its streams.
 const MAX_REQUESTS: u32 = 1 << 30;
 
@@ -205,13 +208,24 @@ impl Clients<'_> {
                 let Some(stream) = conn.streams.get(stream_id(id)) else { return Ok(()) };
                 stream.has_input = true;
 
+                let is_paused = stream.credit == 0;
+                let is_buffered = is_paused || stream.awaits_head();
+                let exchange = stream.exchange;
+
                 // A stream without credit is not read, but its reset must not wait.
-                if stream.credit == 0
-                    && matches!(conn.quic.recv_stream(id).received_reset(), Ok(Some(_)))
-                {
+                if is_paused && matches!(conn.quic.recv_stream(id).received_reset(), Ok(Some(_))) {
                     return self.stream_cancelled(cx, key, stream_id(id));
                 }
                 conn.streams.list_if_readable(stream_id(id));
+
+                // QUIC has buffered the frame without asking, and does so up to the stream's window.
+                if is_buffered && let Err(error) = shortage::admit_message(FRAME_BYTES) {
+                    match exchange {
+                        Some(exchange) => self.proxy.abort_exchange(cx, exchange, error),
+                        None if !is_paused => self.proxy.refuse_stream(key, stream_id(id)),
+                        None => {}
+                    }
+                }
             }
             StreamEvent::Stopped { id, .. } if id.dir() == Dir::Uni => {
                 return Err(ConnectionError::ClosedCriticalStream);

@@ -73,6 +73,13 @@ impl Connections {
         }
     }
 
+    /// Resets a stream whose request has not been processed (RFC 9114 section 4.1.1).
+    pub(crate) fn refuse(&mut self, key: ConnKey, id: StreamId) {
+        if let Some(conn) = self.activate(key) {
+            conn.reset_stream(id, ErrorCode::REQUEST_REJECTED);
+        }
+    }
+
     /// Reads more of a request's body.
     pub(crate) fn grant_credit(&mut self, key: ConnKey, id: StreamId) {
         let Some(conn) = self.activate(key) else { return };

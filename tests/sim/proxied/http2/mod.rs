@@ -12,6 +12,7 @@ mod private_connections;
 mod quic;
 mod raw;
 mod seeds;
+mod shortage;
 mod translation;
 mod versions;
 mod windows;
