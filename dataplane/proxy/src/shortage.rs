@@ -73,7 +73,7 @@ impl HttpProxy {
         has_room
     }
 
-    /// Asks for room for `len` more bytes of the request body of a stream.
+    /// Asks for room for `len` more bytes of a request body.
     #[inline]
     pub(crate) fn admit_request_data(&self, id: ExchangeId, len: usize) -> Result<(), ProxyError> {
         if room::take_unless_exhausted(len.min(STEP_BYTES)) {
@@ -84,11 +84,22 @@ impl HttpProxy {
         let exchange = self.exchanges.peek(id);
         match exchange.filter(|it| it.is_waiting() || it.attempt.upstream.is_some()) {
             Some(exchange) => {
-                let held = exchange.request.early_body.data.len() + self.request_backlog(id).bytes;
-                admit_message(held + len)
+                let early = exchange.request.early_body.pending_bytes() as usize;
+                admit_message(early + self.request_backlog(id).bytes + len)
             }
             None => Ok(()),
         }
+    }
+
+    /// Asks for room for `len` more bytes of a response body.
+    #[inline]
+    pub(crate) fn admit_response_data(&self, id: ExchangeId, len: usize) -> Result<(), ProxyError> {
+        let Some(exchange) = self.exchanges.peek(id) else { return Ok(()) };
+        let is_quic =
+            matches!(exchange.downstream, Downstream::Stream(key, _) if key.is_socketless());
+
+        // Other bodies wait in a connection's backlog, and the largest of those is reset first.
+        if is_quic || exchange.stream().is_some() { admit_message(len) } else { Ok(()) }
     }
 
     /// Frees the pooled buffers while memory is short. A burst would otherwise leave them behind,

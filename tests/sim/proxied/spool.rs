@@ -1,8 +1,10 @@
 //! With `spool`, no backend waits for a client, and every byte arrives.
 
 use driver::sim::{Read, Rng};
+use shards::room::with_source;
 
 use super::scene::Scene;
+use super::short_memory::{free_kib, refusals};
 use super::silence::service;
 
 const WINDOW: usize = 32 << 10;
@@ -210,4 +212,16 @@ fn trailers_reach_the_backend() {
     scene.write(client, &chunked(&content(200_000), "X-Sum: 1\r\n"));
     let backend = accept(&mut scene);
     assert!(scene.read(backend).0.ends_with(b"\r\n0\r\nX-Sum: 1\r\n\r\n"));
+}
+
+#[test]
+fn an_upload_is_not_collected_without_room() {
+    let mut scene = scene("{}");
+    let client = begin_upload(&mut scene, "Content-Length: 60000");
+
+    with_source(free_kib::<0>, || scene.write(client, &content(3_000)));
+
+    assert!(scene.read(client).0.starts_with(b"HTTP/1.1 503"));
+    assert_eq!(refusals(&scene), 1);
+    assert!(!has_dialled(&mut scene));
 }

@@ -128,6 +128,9 @@ impl HttpProxy {
                     let has_surplus = !rest.is_empty();
                     self.response_complete(cx, key, id, has_surplus);
                 }
+                Progress::Incomplete if let Err(error) = self.admit_response_data(id, at) => {
+                    self.abort_exchange(cx, id, error)
+                }
                 Progress::Incomplete => {
                     if let Some(backend) = self.h1.backends.get(key).filter(|_| !rest.is_empty()) {
                         self.io.buffers.fill(&mut backend.response.input);

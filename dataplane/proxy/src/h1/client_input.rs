@@ -10,7 +10,7 @@ use super::client::Stage;
 use crate::Context;
 use crate::HttpProxy;
 use crate::error::ProxyError;
-use crate::exchange::{Downstream, ExchangeId};
+use crate::exchange::{Downstream, Exchange, ExchangeId};
 use crate::heavy::{Task, Visit};
 use crate::input::{BodyData, Input, Located};
 use crate::phases::Resume;
@@ -207,6 +207,10 @@ impl HttpProxy {
         id: ExchangeId,
         input: BodyData<'_>,
     ) -> Result<usize, ProxyError> {
+        if self.exchanges.peek(id).is_some_and(Exchange::is_buffering) {
+            self.admit_request_data(id, input.bytes.len())?;
+        }
+
         let mut at = 0;
         let Some(exchange) = self.exchanges.get(id) else { return Ok(0) };
         if exchange.is_waiting() || exchange.request.early_body.is_pending() {

@@ -29,6 +29,9 @@ impl HttpProxy {
         match event {
             Event::Response { context: id, end } => self.h2_response_head(cx, key, id, text, end),
             Event::Data { context: id, range, end } => {
+                if !end && let Err(error) = self.admit_response_data(id, range.len()) {
+                    return self.abort_exchange(cx, id, error);
+                }
                 if !range.is_empty() {
                     self.forward_response_data(
                         id,

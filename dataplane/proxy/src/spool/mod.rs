@@ -26,6 +26,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use base::room::{self, Need};
 use driver::{ConnKey, Driver, RetainedBuffer, SEND_CHUNK_BYTES};
 
 pub(crate) use jobs::Spools;
@@ -233,7 +234,7 @@ impl Spool {
     /// Whether senders should deliver no more than [`SMALL_PIECE_BYTES`] at a time. Half of the
     /// shard's memory is left for such pieces, since each body can have one.
     pub(crate) fn lacks_memory(&self) -> bool {
-        self.shard.used_memory() >= self.shard.max_memory / 2
+        self.shard.used_memory() >= self.shard.max_memory / 2 || !room::has(Need::Buffer, 0)
     }
 
     /// Whether a limit or a failure keeps further bytes from the disk.
@@ -408,8 +409,8 @@ impl Spool {
 
         match &self.stored {
             Some(_) if self.has_ended => 1,
-            None if is_ample => MAX_MEMORY_BYTES,
             _ if self.lacks_memory() => MIN_MEMORY_BYTES,
+            None if is_ample => MAX_MEMORY_BYTES,
             _ => BLOCK_BYTES,
         }
     }
