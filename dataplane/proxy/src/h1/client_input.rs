@@ -10,7 +10,7 @@ use super::client::Stage;
 use crate::Context;
 use crate::HttpProxy;
 use crate::error::ProxyError;
-use crate::exchange::{Downstream, Exchange, ExchangeId};
+use crate::exchange::{Downstream, ExchangeId};
 use crate::heavy::{Task, Visit};
 use crate::input::{BodyData, Input, Located};
 use crate::phases::Resume;
@@ -55,6 +55,14 @@ impl HttpProxy {
             self.note_tunnel_buffer(cx, id, key, recv_buffer.len());
         } else if let Some(client) = self.h1.clients.get(key) {
             client.path.note_buffer(cx.driver, key);
+
+            // All uploads of a poll are copied here, after the shard has asked for their events.
+            if let Stage::Exchange(id) = client.stage
+                && !client.body.is_done()
+                && let Err(error) = self.admit_request_data(id, recv_buffer.len())
+            {
+                self.abort_exchange(cx, id, error);
+            }
         }
         let Some(client) = self.h1.clients.get(key) else { return };
         self.stats.received_bytes.add(recv_buffer.len() as u64);
@@ -207,10 +215,6 @@ impl HttpProxy {
         id: ExchangeId,
         input: BodyData<'_>,
     ) -> Result<usize, ProxyError> {
-        if self.exchanges.peek(id).is_some_and(Exchange::is_buffering) {
-            self.admit_request_data(id, input.bytes.len())?;
-        }
-
         let mut at = 0;
         let Some(exchange) = self.exchanges.get(id) else { return Ok(0) };
         if exchange.is_waiting() || exchange.request.early_body.is_pending() {
