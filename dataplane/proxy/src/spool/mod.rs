@@ -52,6 +52,9 @@ pub(crate) const SMALL_PIECE_BYTES: usize = MIN_MEMORY_BYTES;
 const LOAD_BYTES: u64 = 64 << 10;
 /// Minimum length of a part of the file that is spliced. Copying is cheaper for less.
 const MIN_SPLICE_BYTES: u64 = 32 << 10;
+/// Minimum room for splicing. The kernel cannot reclaim a file's pages while a socket refers to them,
+/// yet they look like room.
+const MIN_SPLICE_ROOM_BYTES: usize = 512 << 20;
 
 /// Which body of an exchange a spool holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -318,6 +321,7 @@ impl Spool {
         };
         self.position + MIN_SPLICE_BYTES <= self.memory.start
             && self.stored.as_ref().is_some_and(is_idle)
+            && room::left(Need::Spare) >= MIN_SPLICE_ROOM_BYTES
     }
 
     /// Moves the next bytes from the page cache into a pipe for the plain socket `to`. `None` if they
