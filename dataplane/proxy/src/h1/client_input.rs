@@ -55,6 +55,14 @@ impl HttpProxy {
             self.note_tunnel_buffer(cx, id, key, recv_buffer.len());
         } else if let Some(client) = self.h1.clients.get(key) {
             client.path.note_buffer(cx.driver, key);
+
+            // All uploads of a poll are copied here, after the shard has asked for their events.
+            if let Stage::Exchange(id) = client.stage
+                && !client.body.is_done()
+                && let Err(error) = self.admit_request_data(id, recv_buffer.len())
+            {
+                self.abort_exchange(cx, id, error);
+            }
         }
         let Some(client) = self.h1.clients.get(key) else { return };
         self.stats.received_bytes.add(recv_buffer.len() as u64);
@@ -187,9 +195,15 @@ impl HttpProxy {
         client.response = ResponseFraming { body: Framing::None, keep_alive: head.keep_alive };
         let (origin, is_complete) =
             ((Downstream::Http1(key), client.peer.clone()), client.body.is_done());
+
+        let has_room = self.admit_request(head.len);
         let id = self.open_exchange(origin, source.get(cx.driver), head, is_complete);
         if let Some(client) = self.h1.clients.get(key) {
             client.stage = Stage::Exchange(id);
+        }
+
+        if !has_room {
+            return self.respond_with_error(id, ProxyError::NoMemory);
         }
         self.route_request(cx, id, source, head, Resume::Start);
     }

@@ -29,6 +29,9 @@ impl HttpProxy {
         match event {
             Event::Response { context: id, end } => self.h2_response_head(cx, key, id, text, end),
             Event::Data { context: id, range, end } => {
+                if !end && let Err(error) = self.admit_response_data(id, range.len()) {
+                    return self.abort_exchange(cx, id, error);
+                }
                 if !range.is_empty() {
                     self.forward_response_data(
                         id,
@@ -68,6 +71,9 @@ impl HttpProxy {
                 Ok(Some(head)) => break ResponseHead { version: Version::Http2, ..head },
                 Err(Rejection::Retry(status)) if self.retry_after_status(cx, id, status) => return,
                 Err(Rejection::Retry(_)) => {}
+                Err(Rejection::Invalid(error @ ProxyError::NoMemory)) => {
+                    return self.response_invalid(cx, id, error);
+                }
                 Ok(None) | Err(Rejection::Invalid(_)) => {
                     return self.response_invalid(cx, id, ProxyError::BadResponse);
                 }

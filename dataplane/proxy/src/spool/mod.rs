@@ -26,6 +26,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use base::room::{self, Need};
 use driver::{ConnKey, Driver, RetainedBuffer, SEND_CHUNK_BYTES};
 
 pub(crate) use jobs::Spools;
@@ -51,6 +52,9 @@ pub(crate) const SMALL_PIECE_BYTES: usize = MIN_MEMORY_BYTES;
 const LOAD_BYTES: u64 = 64 << 10;
 /// Minimum length of a part of the file that is spliced. Copying is cheaper for less.
 const MIN_SPLICE_BYTES: u64 = 32 << 10;
+/// Minimum room for splicing. The kernel cannot reclaim a file's pages while a socket refers to them,
+/// yet they look like room.
+const MIN_SPLICE_ROOM_BYTES: usize = 512 << 20;
 
 /// Which body of an exchange a spool holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -233,7 +237,7 @@ impl Spool {
     /// Whether senders should deliver no more than [`SMALL_PIECE_BYTES`] at a time. Half of the
     /// shard's memory is left for such pieces, since each body can have one.
     pub(crate) fn lacks_memory(&self) -> bool {
-        self.shard.used_memory() >= self.shard.max_memory / 2
+        self.shard.used_memory() >= self.shard.max_memory / 2 || !room::has(Need::Buffer, 0)
     }
 
     /// Whether a limit or a failure keeps further bytes from the disk.
@@ -317,6 +321,7 @@ impl Spool {
         };
         self.position + MIN_SPLICE_BYTES <= self.memory.start
             && self.stored.as_ref().is_some_and(is_idle)
+            && room::left(Need::Spare) >= MIN_SPLICE_ROOM_BYTES
     }
 
     /// Moves the next bytes from the page cache into a pipe for the plain socket `to`. `None` if they
@@ -408,8 +413,8 @@ impl Spool {
 
         match &self.stored {
             Some(_) if self.has_ended => 1,
-            None if is_ample => MAX_MEMORY_BYTES,
             _ if self.lacks_memory() => MIN_MEMORY_BYTES,
+            None if is_ample => MAX_MEMORY_BYTES,
             _ => BLOCK_BYTES,
         }
     }
