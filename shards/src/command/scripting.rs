@@ -390,12 +390,14 @@ fn reply(
         return;
     }
 
-    let recorded_before = recorded_bytes(shard);
+    let recorded_before = spec.flags.has(Flags::WRITE).then(|| recorded_bytes(shard));
     execute(shard, session, node, spec, &args, now, reply, true);
     reply.flatten_if_room();
 
     run.db = session.db;
-    run.growth.recorded_bytes += recorded_bytes(shard).saturating_sub(recorded_before);
+    if let Some(before) = recorded_before {
+        run.growth.recorded_bytes += recorded_bytes(shard).saturating_sub(before);
+    }
 }
 
 pub(super) fn load(c: &mut Context<'_>) -> Done {

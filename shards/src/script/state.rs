@@ -233,9 +233,36 @@ pub(crate) fn compiled_bytes(code: &[u8]) -> usize {
     /// The tokens, instructions and closures of dense code far exceed its text.
     const PUNCTUATION_BYTES: usize = 128;
 
-    let punctuation = code.iter().filter(|byte| byte.is_ascii_punctuation()).count();
+    TEXT_COPIES * code.len() + PUNCTUATION_BYTES * count_punctuation(code)
+}
 
-    TEXT_COPIES * code.len() + PUNCTUATION_BYTES * punctuation
+/// Counts the punctuation of Lua code, without that inside its strings and comments.
+fn count_punctuation(mut code: &[u8]) -> usize {
+    fn after<'a>(text: &'a [u8], end: &[u8]) -> &'a [u8] {
+        memchr::memmem::find(text, end).map_or(&[], |at| &text[at + end.len()..])
+    }
+
+    fn after_string(mut text: &[u8], quote: u8) -> &[u8] {
+        loop {
+            text = match text {
+                [b'\\', _, rest @ ..] => rest,
+                [byte, rest @ ..] if *byte != quote => rest,
+                _ => return text.get(1..).unwrap_or_default(),
+            };
+        }
+    }
+
+    let mut count = 0;
+    while let [first, rest @ ..] = code {
+        count += usize::from(first.is_ascii_punctuation());
+        code = match code {
+            [b'"' | b'\'', ..] => after_string(rest, *first),
+            [b'[', b'[', ..] | [b'-', b'-', b'[', b'[', ..] => after(rest, b"]]"),
+            [b'-', b'-', ..] => after(rest, b"\n"),
+            _ => rest,
+        };
+    }
+    count
 }
 
 /// Whether one more Lua state may compile a known script or library.

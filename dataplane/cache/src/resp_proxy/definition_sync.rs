@@ -85,8 +85,9 @@ impl DefinitionSync {
         self.changes.take_if(|_| is_quiet);
         self.follow_routes(routes, now);
         for (node, peer) in &mut self.peers {
+            // A change may revoke a user, so it does not wait for the retry of a refused library.
             if is_quiet {
-                peer.due.get_or_insert(now);
+                peer.due = Some(now);
             }
             if peer.in_flight.is_none() && peer.due.take_if(|at| *at <= now).is_some() {
                 peer.send(cx, links, *node);

@@ -121,6 +121,17 @@ fn a_library_of_dense_code_asks_for_its_memory() {
 }
 
 #[test]
+fn punctuation_in_strings_and_comments_counts_as_text() {
+    let bytes = |text: &str| {
+        let code =
+            format!("-- {text}\nlocal a, b = '\\'{text}', [[{text}]] --[[\n{text}]] return a");
+        crate::script::compiled_bytes(code.as_bytes())
+    };
+
+    assert_eq!(bytes("{\"a\":1}"), bytes("1234567"));
+}
+
+#[test]
 fn another_lua_state_asks_before_it_compiles_a_library() {
     let mut client = client_with_libraries(1);
     client.run_line("SCRIPT FLUSH");

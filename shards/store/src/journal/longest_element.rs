@@ -59,9 +59,12 @@ impl LongestElement {
         affordable_copies(self.element_bytes(), max)
     }
 
-    /// How many elements certainly fit into `bytes`, but at least one. Any number if nothing limits the memory.
+    /// How many elements certainly fit into `bytes` or into a sliver of the room, but at least one.
     pub(super) fn items_within(&self, bytes: usize) -> usize {
-        room::current().map_or(usize::MAX, |_| (bytes / self.element_bytes().max(1)).max(1))
+        const SLIVER_DIVISOR: usize = 64;
+        let bytes = bytes.max(room::left(Need::Spare) / SLIVER_DIVISOR);
+
+        (bytes / self.element_bytes().max(1)).max(1)
     }
 
     /// Forgets elements that must have been removed, since all keys together take only `key_bytes`.
