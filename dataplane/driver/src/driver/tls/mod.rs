@@ -14,6 +14,7 @@
 
 mod failure;
 mod heavy;
+mod memory;
 mod moved;
 mod records;
 mod session;
@@ -109,7 +110,7 @@ pub struct Tls<D> {
     pending: Vec<Event>,
     stats: Arc<TlsStats>,
     work_began: Nanos,
-    /// When a failed handshake was last logged.
+    /// When a failed handshake, or a reset for lack of memory, was last logged.
     warned: Nanos,
     suppressed_warnings: u64,
 }

@@ -5,14 +5,13 @@
 use base::quota;
 
 use super::failure::{self, HandshakeFailure};
+use super::memory::{IDLE_BUFFER_BYTES, SealStep};
 use super::session::{Output, SEAL_BYTES, Session};
 use super::sink::RecordSink;
 use super::{DECRYPTED, Tls};
 use crate::driver::heap_buffers::HeapBuffers;
 use crate::driver::{ConnKey, Driver, Event, Payload, RecvBuffer};
 
-/// Maximum encrypt-and-send rounds per call, while sends complete synchronously.
-const SEALS_PER_CALL: usize = 4;
 /// Bytes that are encrypted in about a nanosecond.
 const SEALED_BYTES_PER_NS: usize = 2;
 
@@ -99,6 +98,7 @@ impl<D: Driver> Tls<D> {
             Some((buffer, from)) => &self.inner.bytes(buffer)[from..],
             None => &[],
         };
+        let may_be_long = bytes.len() > IDLE_BUFFER_BYTES || session.has_partial_record;
         let is_awaited = session.is_awaited;
         let buffers = &mut self.texts;
         let mut texts = Texts { key, is_awaited, buffers, events, filled: 0, opened: false };
@@ -115,9 +115,13 @@ impl<D: Driver> Tls<D> {
                     return self.queue_signature(key, events);
                 }
 
+                let may_have_grown = may_be_long || session.has_partial_record;
+
                 self.continue_send(key, events);
                 if ended {
                     self.peer_closed(key, events);
+                } else if may_have_grown && received.is_some() {
+                    self.limit_received_records(key, events);
                 }
             }
             Err(error) => self.refuse(key, &error, events),
@@ -175,11 +179,13 @@ impl<D: Driver> Tls<D> {
         {
             return None;
         }
-        for _ in 0..SEALS_PER_CALL {
+
+        let step = SealStep::choose(session.unsealed());
+        for _ in 0..step.per_call() {
             let unsealed = session.unsealed();
-            let has_more = !session.is_handshaking() && unsealed > SEAL_BYTES;
-            let mut sink = RecordSink::new(&mut self.inner, key, self.pool.take(), has_more);
-            session.seal(&mut sink);
+            let has_more = !session.is_handshaking() && unsealed > step.bytes();
+            let mut sink = RecordSink::new(&mut self.inner, key, self.pool.take(), step, has_more);
+            session.seal(&mut sink, step.bytes());
             let RecordSink { unsent: records, sent, .. } = sink;
 
             // A pause would need this driver.
@@ -197,8 +203,8 @@ impl<D: Driver> Tls<D> {
                 self.pool.put(records);
                 match (sent > 0, has_more) {
                     // One long step for each connection and event loop iteration.
-                    (true, true) => break,
-                    (true, false) => continue,
+                    (true, true) if step == SealStep::Long => break,
+                    (true, _) => continue,
                     (false, _) => {}
                 }
                 if session.take_end() {
@@ -237,7 +243,7 @@ impl<D: Driver> Tls<D> {
         }
         let mut records = self.pool.take();
         session.finish();
-        session.seal(&mut records);
+        session.seal(&mut records, SEAL_BYTES);
         self.inner.hint_sends(1);
         if let Some(sent) = self.inner.send(key, Payload::new(records, Vec::new())) {
             self.pool.put(sent.into_buffer());

@@ -55,6 +55,8 @@ pub(super) struct Session {
     /// Whether the peer has sent close_notify.
     pub(super) is_notified: bool,
     pub(super) has_ended: bool,
+    /// Whether the latest received bytes have yielded no plaintext, as those within a record do.
+    pub(super) has_partial_record: bool,
     /// Whether the handshake is over.
     is_open: bool,
     /// Whether the connection is broken, so that nothing more is sent or received.
@@ -92,6 +94,15 @@ pub(super) trait Output {
     fn opened(&mut self);
     /// Delivers decrypted bytes.
     fn text(&mut self, bytes: &[u8]);
+}
+
+/// A reader that has no bytes yet. An empty slice would mean EOF to rustls.
+struct NoInput;
+
+impl io::Read for NoInput {
+    fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+        Err(io::ErrorKind::WouldBlock.into())
+    }
 }
 
 impl Keyed for Session {
@@ -152,6 +163,7 @@ impl Session {
             awaits_seal: false,
             is_notified: false,
             has_ended: false,
+            has_partial_record: false,
             is_open: true,
             is_broken: false,
             has_send_failed: false,
@@ -198,6 +210,20 @@ impl Session {
 
     pub(super) fn is_handshaking(&self) -> bool {
         !self.is_open && !self.is_broken
+    }
+
+    /// Whether the handshake is over, and the connection is not broken.
+    pub(super) fn is_receiving(&self) -> bool {
+        self.is_open && !self.is_broken
+    }
+
+    /// Shrinks the buffer of received records, if it is empty. rustls does so only before a read.
+    pub(super) fn shrink_received(&mut self) {
+        let _ = self.tls.read_tls(&mut NoInput);
+
+        if let Some(tunnel) = &mut self.tunnel {
+            tunnel.shrink_received();
+        }
     }
 
     /// Whether the handshake waits for the thread that signs it.
@@ -353,6 +379,7 @@ impl Session {
                 out.opened();
             }
             let mut left = state.plaintext_bytes_to_read();
+            self.has_partial_record = left == 0;
             // The session of an ACME challenge has skipped the check of the client's certificate.
             if left > 0 && self.tls.alpn_protocol() == Some(ACME_PROTOCOL) {
                 return Err(Error::NoApplicationProtocol);
@@ -406,27 +433,27 @@ impl Session {
         !self.is_broken && !self.has_send_failed
     }
 
-    /// Writes the next encrypted records: any pending TLS protocol messages, and the next part of the
-    /// payload. Writing to `records` must not fail.
-    pub(super) fn seal(&mut self, records: &mut dyn Write) {
-        let Some(mut tunnel) = self.tunnel.take() else { return self.encrypt(records) };
+    /// Writes the next encrypted records: any pending TLS protocol messages, and up to `max_bytes` of
+    /// the payload. Writing to `records` must not fail.
+    pub(super) fn seal(&mut self, records: &mut dyn Write, max_bytes: usize) {
+        let Some(mut tunnel) = self.tunnel.take() else { return self.encrypt(records, max_bytes) };
         // rustls takes all bytes, and holds them until the tunnel's handshake is complete.
-        self.encrypt(&mut tunnel.tls.writer());
+        self.encrypt(&mut tunnel.tls.writer(), max_bytes);
         if self.closing == Closing::Notified {
             tunnel.finish();
         }
-        tunnel.seal(records);
+        tunnel.seal(records, max_bytes);
         self.tunnel = Some(tunnel);
     }
 
-    fn encrypt(&mut self, records: &mut dyn Write) {
+    fn encrypt(&mut self, records: &mut dyn Write, max_bytes: usize) {
         if !self.is_open {
             let _ = records.write_all(&std::mem::take(&mut self.preface));
         }
         if let Some(payload) = self.payload.as_mut().filter(|payload| payload.left() > 0) {
             if self.is_open {
                 let (mut pieces, mut n) = ([IoSlice::new(&[]); MAX_PIECES], 0);
-                payload.each_piece(SEAL_BYTES, |piece| {
+                payload.each_piece(max_bytes, |piece| {
                     pieces[n] = IoSlice::new(piece);
                     n += 1;
                 });

@@ -7,15 +7,14 @@
 
 use std::io::{self, IoSlice, Write};
 
+use super::memory::SealStep;
 use crate::driver::{ConnKey, Driver};
-
-/// Minimum bytes of records that get a system call of their own. Copying is cheaper for less.
-const MIN_DIRECT_BYTES: usize = 8 << 10;
 
 /// The destination of the records of one encryption step.
 pub(super) struct RecordSink<'a, D> {
     driver: &'a mut D,
     key: ConnKey,
+    min_direct_bytes: usize,
     /// Whether the records of another step follow at once.
     has_more: bool,
     /// Records that still have to be sent.
@@ -26,8 +25,16 @@ pub(super) struct RecordSink<'a, D> {
 
 impl<'a, D: Driver> RecordSink<'a, D> {
     /// A sink for a connection that has no payload in flight. `buffer` must be empty.
-    pub(super) fn new(driver: &'a mut D, key: ConnKey, buffer: Vec<u8>, has_more: bool) -> Self {
-        Self { driver, key, has_more, unsent: buffer, sent: Ok(0) }
+    pub(super) fn new(
+        driver: &'a mut D,
+        key: ConnKey,
+        buffer: Vec<u8>,
+        step: SealStep,
+        has_more: bool,
+    ) -> Self {
+        let min_direct_bytes = step.min_direct_bytes();
+
+        Self { driver, key, min_direct_bytes, has_more, unsent: buffer, sent: Ok(0) }
     }
 }
 
@@ -38,7 +45,7 @@ impl<D: Driver> Write for RecordSink<'_, D> {
 
     fn write_vectored(&mut self, records: &[IoSlice<'_>]) -> io::Result<usize> {
         let len: usize = records.iter().map(|record| record.len()).sum();
-        if len >= MIN_DIRECT_BYTES && self.unsent.is_empty() && matches!(self.sent, Ok(0)) {
+        if len >= self.min_direct_bytes && self.unsent.is_empty() && matches!(self.sent, Ok(0)) {
             self.sent = self.driver.try_send(self.key, records, self.has_more);
             if let Ok(sent @ 1..) = self.sent {
                 return Ok(sent);

@@ -1,6 +1,7 @@
 //! Tests of TLS over the simulated network, with short reads, delays and buffer shortages.
 
 mod handshakes;
+mod shortage;
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -446,7 +447,7 @@ fn connect_tunneled(
     // Enough round trips for both handshakes.
     for _ in 0..6 {
         let mut records = Vec::new();
-        session.seal(&mut records);
+        session.seal(&mut records, session::SEAL_BYTES);
         receive(&mut origin, &receive(&mut relay, &records));
         relay.writer().write_all(&pending_records(&mut origin)).unwrap();
         for piece in pending_records(&mut relay).chunks(7) {
