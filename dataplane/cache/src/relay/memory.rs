@@ -10,6 +10,25 @@ use crate::shard::Context;
 
 /// Clients with a shorter backlog are never closed.
 const MIN_BACKLOG_BYTES: usize = RECEIVE_BUFFER_BYTES;
+/// Size up to which a buffer of a client never asks for room.
+const SMALL_BUFFER_BYTES: usize = 4 << 10;
+/// Maximum capacity of an empty buffer. Idle clients should cost little memory.
+const MAX_SPARE_BYTES: usize = 16 << 10;
+
+/// Whether an empty buffer is kept for reuse. It is part of no backlog, so nothing else would free it.
+#[inline]
+pub(super) fn keeps_spare(buffer: &Vec<u8>) -> bool {
+    let bytes = buffer.capacity();
+
+    bytes <= SMALL_BUFFER_BYTES || bytes <= MAX_SPARE_BYTES && !room::is_short()
+}
+
+/// Whether a client may hold `bytes` for the sake of reading on this node's replica. Otherwise the
+/// primary takes over, whose link has backpressure.
+#[inline]
+pub(super) fn has_room_to_split(bytes: usize) -> bool {
+    bytes <= SMALL_BUFFER_BYTES || room::has(Need::Buffer, bytes)
+}
 
 impl Relay {
     /// Counts `bytes` that a relayed connection has received, and asks for room once in each step.

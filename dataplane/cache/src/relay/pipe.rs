@@ -6,6 +6,7 @@ use driver::{ConnKey, Driver, Event, Payload, RECEIVE_BUFFER_BYTES};
 use shards::room::{self, Need};
 use shards::time::Nanos;
 
+use super::memory::keeps_spare;
 use super::read_splitter::{begins_subscription, only_listens};
 use super::{LAST_REPLY_TIMEOUT, Relay, State, count_departure};
 use crate::shard::{Context, LastOutput, READER_TIMEOUT, ReceivedInput};
@@ -128,8 +129,7 @@ impl Pipe {
     fn recycle(&mut self, payload: Payload) {
         let mut buffer = payload.into_buffer();
         buffer.clear();
-        // Idle clients should cost little memory.
-        self.spare = if buffer.capacity() <= HIGH_WATER_BYTES / 4 { buffer } else { Vec::new() };
+        self.spare = if keeps_spare(&buffer) { buffer } else { Vec::new() };
     }
 }
 
@@ -274,5 +274,18 @@ mod tests {
 
         pipe.output = vec![0; HIGH_WATER_BYTES + 1];
         assert!(pipe.is_full());
+    }
+
+    #[test]
+    fn a_full_node_frees_the_buffer_of_a_long_send() {
+        let spare_after = |len| {
+            let mut pipe = Pipe::to(ConnKey { index: 0, generation: 0 });
+            pipe.recycle(Payload::new(vec![0; len], Vec::new()));
+            pipe.spare.capacity()
+        };
+
+        assert_eq!(spare_after(RECEIVE_BUFFER_BYTES), RECEIVE_BUFFER_BYTES);
+        assert_eq!(with_source(full_node, || spare_after(RECEIVE_BUFFER_BYTES)), 0);
+        assert_eq!(with_source(full_node, || spare_after(1_000)), 1_000);
     }
 }

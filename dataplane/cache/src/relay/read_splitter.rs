@@ -13,6 +13,7 @@ use std::collections::VecDeque;
 use shards::command::{Args, CommandSpec, Span};
 
 use super::client_session::{ClientSession, RequestKind, command_of, may_write};
+use super::memory::{has_room_to_split, keeps_spare};
 use super::reply_reader::{InvalidReply, ReplyReader};
 use crate::resp::{Parser, ParserLimits, ReplyCounter, Step};
 
@@ -42,7 +43,7 @@ pub(super) struct SplitOutput {
 /// Removes the first bytes of a buffer. Idle clients should cost little memory.
 pub(super) fn discard_front(buffer: &mut Vec<u8>, len: usize) {
     buffer.drain(..len);
-    if buffer.is_empty() && buffer.capacity() > MAX_REQUEST_BYTES / 4 {
+    if buffer.is_empty() && !keeps_spare(buffer) {
         *buffer = Vec::new();
     }
 }
@@ -231,7 +232,9 @@ impl ReadSplitter {
                 Ok(Step::Request { end }) => {
                     (&rest[..end], command_of(&Args::new(rest, &self.spans, &[])))
                 }
-                Ok(Step::More) if rest.len() <= MAX_REQUEST_BYTES => {
+                Ok(Step::More)
+                    if rest.len() <= MAX_REQUEST_BYTES && has_room_to_split(rest.len()) =>
+                {
                     if !self.session.is_readonly {
                         out.primary.extend_from_slice(&rest[self.forwarded..]);
                         self.forwarded = rest.len();

@@ -9,6 +9,7 @@ use replication::{ShardReplica, millis};
 use shards::replica_map::Acknowledge;
 use shards::time::Nanos;
 
+use super::memory::has_room_to_split;
 use super::pipe::Pipe;
 use super::read_splitter::{ReadSplitter, SplitOutput, discard_front};
 use super::{ClientKind, Relay, State, open_local_link};
@@ -24,6 +25,11 @@ const RETRY_DELAY: Nanos = millis(1_000);
 /// Interval of the blank lines that keep the primary's `timeout` from closing a client which only
 /// reads on the replica.
 const KEEP_ALIVE_INTERVAL: Nanos = millis(500);
+
+/// Whether a client may have `bytes` of buffered replies, and still read on the replica.
+fn may_buffer(bytes: usize) -> bool {
+    bytes <= MAX_BUFFERED_BYTES && has_room_to_split(bytes)
+}
 
 /// A relayed client whose requests are parsed, because it has sent READONLY or still may.
 pub(super) struct SplitClient {
@@ -127,12 +133,11 @@ impl Relay {
     ) {
         self.queue(client.key, &out.client);
         let unsent = self.pipe(client.key).map_or(0, |pipe| pipe.unsent());
-        if client.splitter.partial_reply_bytes().is_some_and(|it| unsent + it > MAX_BUFFERED_BYTES)
-        {
+        if client.splitter.partial_reply_bytes().is_some_and(|it| !may_buffer(unsent + it)) {
             self.abandon_replica(cx, client);
         }
         let may_use_replica = cx.now.mono >= client.retry_at
-            && unsent <= MAX_BUFFERED_BYTES
+            && may_buffer(unsent)
             && cx.shard.replica.as_deref().is_some_and(|it| client.may_read_from(it, cx.now.mono));
         client.splitter.advance(may_use_replica, out);
         if !out.replica.is_empty() {

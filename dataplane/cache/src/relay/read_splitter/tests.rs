@@ -101,3 +101,25 @@ fn the_reads_on_the_replica_are_limited() {
     let steps = [('c', &*all, ["", "", &*first]), ('r', ":1;", [":1;", "", "GET a;"])];
     assert!(!play(&[&READONLY[..], &steps[..]].concat()));
 }
+
+#[test]
+fn a_long_incomplete_request_is_not_kept_without_room() {
+    use shards::room::{Room, with_source};
+
+    fn no_room() -> Option<Room> {
+        Some(Room { free: 6 << 20, unit: 2 << 20, has_mostly_keys: true, kept_for_copies: 0 })
+    }
+
+    let is_kept = |len| {
+        let mut splitter = ReadSplitter::default();
+        splitter.receive_requests(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$60000\r\n");
+        splitter.receive_requests(&vec![b'x'; len]);
+
+        splitter.advance(true, &mut SplitOutput::default());
+        !splitter.has_ended()
+    };
+
+    assert!(is_kept(50_000));
+    assert!(!with_source(no_room, || is_kept(50_000)));
+    assert!(with_source(no_room, || is_kept(1_000)));
+}
