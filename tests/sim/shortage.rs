@@ -240,6 +240,26 @@ fn a_transaction_fails_after_any_refused_watch() {
 }
 
 #[test]
+fn a_long_transaction_of_short_commands_fails_and_its_client_stays() {
+    fn no_room_for_writes() -> Option<Room> {
+        no_room().map(|room| Room { free: 5 << 20, ..room })
+    }
+
+    let mut scene = Scene::new(1);
+    let client = scene.connect();
+    let other = scene.connect();
+
+    let transaction = format!("MULTI\r\n{}", request(&["DEL", "k"]).repeat(5_000));
+    assert_eq!(scene.ask(client, &transaction).matches("+QUEUED").count(), 5_000);
+
+    scene.limit_memory();
+    with_source(no_room_for_writes, || scene.ask(other, "PING\r\n"));
+
+    assert!(scene.ask(client, "EXEC\r\n").starts_with("-EXECABORT"));
+    assert_eq!(scene.ask(client, "PING\r\n"), "+PONG\r\n");
+}
+
+#[test]
 fn another_discarded_request_does_not_fail_the_next_transaction() {
     let mut scene = Scene::new(1);
     let client = scene.connect();

@@ -122,7 +122,7 @@ impl RespServer {
     ) -> bool {
         let Some(conn) = self.conns.peek(key).filter(|conn| conn.is_open()) else { return false };
 
-        let queued = conn.session.transaction.as_ref().map_or(0, |it| it.bytes);
+        let queued = conn.session.transaction.as_ref().map_or(0, |it| it.memory());
         !self.exceeds_client_setting(cx)
             && !conn.session.protocol.is_memcached()
             && conn.input.held() + queued > bytes / 2
