@@ -10,6 +10,8 @@ use crate::shard::Context;
 
 /// Clients with a shorter backlog are never closed.
 const MIN_BACKLOG_BYTES: usize = RECEIVE_BUFFER_BYTES;
+/// A shard relays this many connections even without room, so that an operator can delete keys.
+const MIN_CONNECTIONS: usize = 64;
 /// Size up to which a buffer of a client never asks for room.
 const SMALL_BUFFER_BYTES: usize = 4 << 10;
 /// Maximum capacity of an empty buffer. Idle clients should cost little memory.
@@ -31,6 +33,11 @@ pub(super) fn has_room_to_split(bytes: usize) -> bool {
 }
 
 impl Relay {
+    /// Whether another client may get a link to the primary, whose TLS session stays until it leaves.
+    pub(super) fn has_room_for_link(&self) -> bool {
+        room::has(Need::Relay, STEP_BYTES) || self.conns.iter().nth(MIN_CONNECTIONS).is_none()
+    }
+
     /// Counts `bytes` that a relayed connection has received, and asks for room once in each step.
     #[inline]
     pub(super) fn charge<D: Driver>(&mut self, cx: &mut Context<'_, D>, bytes: usize) {
@@ -97,6 +104,23 @@ fn largest_backlogs(mut backlogs: Vec<(ConnKey, usize)>, wanted: usize) -> Vec<(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::relay::State;
+
+    #[test]
+    fn only_the_first_clients_get_a_link_without_room() {
+        fn no_room() -> Option<room::Room> {
+            Some(room::Room { free: 0, unit: 2 << 20, has_mostly_keys: true, kept_for_copies: 0 })
+        }
+
+        let mut relay = Relay::new(shards::time::Now::default());
+        for index in 0..=MIN_CONNECTIONS as u32 {
+            assert!(room::with_source(no_room, || relay.has_room_for_link()));
+            relay.add(ConnKey { index, generation: 0 }, State::Lingering, true, None);
+        }
+
+        assert!(!room::with_source(no_room, || relay.has_room_for_link()));
+        assert!(relay.has_room_for_link());
+    }
 
     #[test]
     fn only_the_slowest_clients_are_closed() {

@@ -412,6 +412,9 @@ impl Relay {
             let preface = if is_memcached { MEMCACHED_PREFACE } else { PREFACE };
             if waiting.conn.listener.service == Service::Resp(ServerMode::Cluster) {
                 self.reject(cx, waiting.conn, NOT_PRIMARY);
+            } else if !self.has_room_for_link() {
+                cx.loop_stats().refused_clients.add(1);
+                self.reject(cx, waiting.conn, MAX_CLIENTS);
             } else if let Ok(link) = cx.dial_link(primary, preface, Owner::Relay) {
                 let deadline = Some(waiting.deadline);
                 self.add(link, State::Dialling(Box::new(waiting)), false, deadline);

@@ -7,6 +7,7 @@ use driver::conn::Keyed;
 use driver::{ConnKey, Driver, Event, Owner};
 use replication::{ShardReplica, millis};
 use shards::replica_map::Acknowledge;
+use shards::room::STEP_BYTES;
 use shards::time::Nanos;
 
 use super::memory::has_room_to_split;
@@ -182,6 +183,11 @@ impl Relay {
         cx: &mut Context<'_, D>,
         client: ConnKey,
     ) -> Option<ConnKey> {
+        // The replies in a socket pair count as the node's memory.
+        if !has_room_to_split(STEP_BYTES) {
+            return None;
+        }
+
         let (link, server_end) = open_local_link(cx, Owner::Relay, ClientKind::Redis)?;
         self.add(link, State::Piping(Pipe::to(client)), false, None);
         self.local_ends.push(server_end);
