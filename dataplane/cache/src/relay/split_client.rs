@@ -7,8 +7,10 @@ use driver::conn::Keyed;
 use driver::{ConnKey, Driver, Event, Owner};
 use replication::{ShardReplica, millis};
 use shards::replica_map::Acknowledge;
+use shards::room::STEP_BYTES;
 use shards::time::Nanos;
 
+use super::memory::has_room_to_split;
 use super::pipe::Pipe;
 use super::read_splitter::{ReadSplitter, SplitOutput, discard_front};
 use super::{ClientKind, Relay, State, open_local_link};
@@ -24,6 +26,11 @@ const RETRY_DELAY: Nanos = millis(1_000);
 /// Interval of the blank lines that keep the primary's `timeout` from closing a client which only
 /// reads on the replica.
 const KEEP_ALIVE_INTERVAL: Nanos = millis(500);
+
+/// Whether a client may have `bytes` of buffered replies, and still read on the replica.
+fn may_buffer(bytes: usize) -> bool {
+    bytes <= MAX_BUFFERED_BYTES && has_room_to_split(bytes)
+}
 
 /// A relayed client whose requests are parsed, because it has sent READONLY or still may.
 pub(super) struct SplitClient {
@@ -127,12 +134,11 @@ impl Relay {
     ) {
         self.queue(client.key, &out.client);
         let unsent = self.pipe(client.key).map_or(0, |pipe| pipe.unsent());
-        if client.splitter.partial_reply_bytes().is_some_and(|it| unsent + it > MAX_BUFFERED_BYTES)
-        {
+        if client.splitter.partial_reply_bytes().is_some_and(|it| !may_buffer(unsent + it)) {
             self.abandon_replica(cx, client);
         }
         let may_use_replica = cx.now.mono >= client.retry_at
-            && unsent <= MAX_BUFFERED_BYTES
+            && may_buffer(unsent)
             && cx.shard.replica.as_deref().is_some_and(|it| client.may_read_from(it, cx.now.mono));
         client.splitter.advance(may_use_replica, out);
         if !out.replica.is_empty() {
@@ -177,6 +183,11 @@ impl Relay {
         cx: &mut Context<'_, D>,
         client: ConnKey,
     ) -> Option<ConnKey> {
+        // The replies in a socket pair count as the node's memory.
+        if !has_room_to_split(STEP_BYTES) {
+            return None;
+        }
+
         let (link, server_end) = open_local_link(cx, Owner::Relay, ClientKind::Redis)?;
         self.add(link, State::Piping(Pipe::to(client)), false, None);
         self.local_ends.push(server_end);
