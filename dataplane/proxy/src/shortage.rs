@@ -80,8 +80,8 @@ impl HttpProxy {
             return Ok(());
         }
 
-        // The body of a request that has its response is dropped.
-        let exchange = self.exchanges.peek(id);
+        // The body of a request that has its response, or was routed again without it, is dropped.
+        let exchange = self.exchanges.peek(id).filter(|it| !it.request.is_complete);
         match exchange.filter(|it| it.is_waiting() || it.attempt.upstream.is_some()) {
             Some(exchange) => {
                 let early = exchange.request.early_body.pending_bytes() as usize;

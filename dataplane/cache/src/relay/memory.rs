@@ -10,7 +10,8 @@ use crate::shard::Context;
 
 /// Clients with a shorter backlog are never closed.
 const MIN_BACKLOG_BYTES: usize = RECEIVE_BUFFER_BYTES;
-/// A shard relays this many connections even without room, so that an operator can delete keys.
+/// A shard keeps this many connections even without room, so that it can relay the deletion of keys. A
+/// client and its link count as two.
 const MIN_CONNECTIONS: usize = 64;
 /// Size up to which a buffer of a client never asks for room.
 const SMALL_BUFFER_BYTES: usize = 4 << 10;

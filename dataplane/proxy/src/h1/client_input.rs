@@ -56,7 +56,7 @@ impl HttpProxy {
         } else if let Some(client) = self.h1.clients.get(key) {
             client.path.note_buffer(cx.driver, key);
 
-            // All uploads of a poll are copied here, after the shard has asked for their events.
+            // The shard asks for room before this copy exists, so each upload asks again.
             if let Stage::Exchange(id) = client.stage
                 && !client.body.is_done()
                 && let Err(error) = self.admit_request_data(id, recv_buffer.len())

@@ -56,6 +56,8 @@ impl Exchange {
             Ok(_) if has_body && !is_relayed => return None,
             Ok(status) => (status, false),
             Err(ProxyError::Malformed(_) | ProxyError::SlowBody) => return None,
+            // A part of the request body may have been dropped.
+            Err(ProxyError::NoMemory) => return None,
             Err(
                 error @ (ProxyError::ConnectFailed
                 | ProxyError::NoPort

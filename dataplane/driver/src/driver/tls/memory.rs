@@ -79,7 +79,9 @@ impl<D: Driver> Tls<D> {
             return;
         };
 
+        // The node's own links carry replication and the replies of many clients.
         let must_reset = session.has_partial_record
+            && !session.is_client()
             && self.count > MAX_SPARED_SESSIONS
             && room::with_reserve(room::is_exhausted);
         if !must_reset {
