@@ -156,9 +156,14 @@ impl Proxies {
             }
         }
 
-        // New data reuses the freed buffers, which the reading does not show. Without any backlog,
-        // another search so soon would only take time.
-        self.credit += (freed / 2).max(wanted / 4) as isize;
+        // The reading shows freed buffers only after a trim. They are no credit: other systems may take
+        // them, and growing queues need larger ones.
+        if freed >= room::unit() {
+            room::reclaim();
+        }
+
+        // Another search so soon would only take time.
+        self.credit += (wanted / 4) as isize;
     }
 
     /// Admits a new client and assigns its ID, or rejects it. Runs on the accepting shard, which

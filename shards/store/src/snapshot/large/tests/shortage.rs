@@ -157,10 +157,11 @@ fn a_long_name_is_not_repeated_for_each_element() {
 #[test]
 fn a_step_copies_one_long_element_even_if_there_is_room_for_more() {
     const ELEMENT_BYTES: usize = 300_000;
+    type Fill<'a> = &'a dyn Fn(&mut Store, Key<'_>);
 
     let roomy = || Some(Room { free: 16 << 20, ..full()? });
     let elements = || (1..=5).map(|number| (number, vec![number; ELEMENT_BYTES]));
-    let fills: [&dyn Fn(&mut Store, Key<'_>); 4] = [
+    let fills: [Fill<'_>; 4] = [
         &|store, key| {
             let fill = |list: &mut Change<'_, List>| {
                 elements().for_each(|(_, element)| list.push(End::Left, &element));
