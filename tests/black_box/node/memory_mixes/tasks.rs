@@ -141,7 +141,7 @@ fn a_full_leader_cancels_as_many_small_tasks_as_it_has_admitted() {
 }
 
 #[test]
-#[ignore = "ci: needs root"]
+#[ignore = "all: slow, needs root"]
 fn a_full_member_catches_up_and_follows_more_tasks_than_it_has_room_for() {
     isolated(|| {
         let mix = plain_mix(2_000_001);
