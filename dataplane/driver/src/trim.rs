@@ -10,7 +10,7 @@ use crate::driver::MMAP_THRESHOLD_BYTES;
 const MAX_FREE_TOP_BYTES: usize = 2 * MMAP_THRESHOLD_BYTES;
 
 /// Releases free heap memory. Takes milliseconds and blocks other allocations, so a shard's
-/// thread calls it only to save a script that has written.
+/// thread calls it only to save a script that has written, or further connections.
 pub fn trim_heap() {
     // SAFETY: has no conditions; it touches only what is free, under the allocator's own locks.
     #[cfg(target_env = "gnu")]

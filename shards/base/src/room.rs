@@ -117,7 +117,7 @@ pub fn set_source(source: Source, refresh: Refresh, trim: Trim) {
 }
 
 /// Turns memory that has just been freed into room. It stalls the thread for milliseconds, so it is
-/// only for work that would otherwise lose data.
+/// only for work that would otherwise lose data or connections.
 pub fn reclaim() {
     if let Some(trim) = TRIM.get()
         && let Some(refresh) = REFRESH.get()
