@@ -169,7 +169,10 @@ pub fn unit() -> usize {
 
 /// The bytes that are left for `need`.
 pub fn left(need: Need) -> usize {
+    // A claim ends once its memory is allocated, so a later reading has one of the two.
+    let claimed = claimed_elsewhere();
     let Some(room) = current() else { return usize::MAX };
+
     let reserve = if need == Need::Completion { 0 } else { usable_reserve(room) };
     let left = usize::try_from(room.above(need).saturating_add_unsigned(reserve)).unwrap_or(0);
 
@@ -181,7 +184,7 @@ pub fn left(need: Need) -> usize {
     // Nor can a claim take the reserve, on which a script that has written relies. Pending bytes can.
     let reserve_left = left.saturating_sub(pending()).min(reserve as usize);
 
-    left.saturating_sub(claimed_elsewhere()).max(reserve_left)
+    left.saturating_sub(claimed).max(reserve_left)
 }
 
 /// The tests of other crates run side by side, each with a memory of its own.

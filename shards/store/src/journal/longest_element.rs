@@ -6,7 +6,8 @@
 
 #![forbid(unsafe_code)]
 
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 
 use base::room::{self, Need};
 
@@ -46,7 +47,7 @@ impl LongestElement {
     }
 
     fn element_bytes(&self) -> usize {
-        self.recent.load(Relaxed).max(self.earlier.load(Relaxed))
+        self.recent.load(SeqCst).max(self.earlier.load(SeqCst))
     }
 
     /// How many records with such an element a queue may hold now, from 1 to `max`.
@@ -90,7 +91,11 @@ impl LongestElement {
     }
 
     pub(crate) fn begin_snapshot(&self) {
-        self.earlier.fetch_max(self.recent.swap(0, Relaxed), Relaxed);
+        // Other threads must find the length in one of the two at any time.
+        self.recent.update(SeqCst, SeqCst, |recent| {
+            self.earlier.fetch_max(recent, SeqCst);
+            0
+        });
     }
 
     pub(crate) fn complete_snapshot(&self) {
