@@ -172,6 +172,9 @@ impl SnapshotPort {
         }
 
         self.short_since = walk.lacks_room().then(|| self.short_since.unwrap_or_else(Instant::now));
+        if self.short_since.is_some_and(|since| since.elapsed() >= Walk::RESERVE_DELAY) {
+            walk.use_reserve();
+        }
         if self.short_since.is_some_and(|since| since.elapsed() < ROOM_TIMEOUT) {
             self.spare = Some(part);
             return SnapshotStep::Waiting;

@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{Ordering, fence};
+use std::time::{Duration, Instant};
 
 use driver::{ConnKey, Payload, Wait};
 use replication::{ResyncChunk, ShardReplica, ShardReplication};
@@ -42,7 +43,7 @@ const SHORT_BATCH_BYTES: usize = 1 << 20;
 const FOLLOWED_COPIES: usize = 4;
 
 /// How long a scan waits for the room to copy a long element, before it logs that.
-const ROOM_WARNING_DELAY: Nanos = Nanos(10 * Nanos::SECOND.0);
+const ROOM_WARNING_DELAY: Duration = Duration::from_secs(10);
 
 /// The client ID under which the shard dumps its keys for the backup before a full resync. Real
 /// clients are numbered from 1.
@@ -66,8 +67,14 @@ struct OutgoingWalk {
     /// Whether the scan that sends keys to another node is partway through a large collection, so
     /// that concurrent changes to that collection are being tracked.
     is_following: bool,
-    /// When the scan reports that it lacks room, if it does.
-    warn_at: Option<Nanos>,
+    /// The current wait for room, if there is one.
+    room_wait: Option<RoomWait>,
+}
+
+/// A scan's wait for the room of its next step.
+struct RoomWait {
+    since: Instant,
+    is_logged: bool,
 }
 
 impl OutgoingWalk {
@@ -75,13 +82,16 @@ impl OutgoingWalk {
         Walk::new(slots).with_strings_in_parts().asking_for_room()
     }
 
-    /// Logs once that the scan has been waiting for room.
-    fn report_shortage(&mut self) {
-        let now = lease_clock();
-        let warn_at = self.warn_at.get_or_insert(now.after(ROOM_WARNING_DELAY));
+    /// Notes that a step has lacked room. After a while the scan uses the reserve, and then it logs.
+    fn wait_for_room(&mut self) {
+        let wait =
+            self.room_wait.get_or_insert(RoomWait { since: Instant::now(), is_logged: false });
+        let waited = wait.since.elapsed();
 
-        if now >= *warn_at {
-            *warn_at = Nanos(u64::MAX);
+        if waited >= Walk::RESERVE_DELAY {
+            self.walk.use_reserve();
+        }
+        if waited >= ROOM_WARNING_DELAY && !std::mem::replace(&mut wait.is_logged, true) {
             tracing::warn!(
                 "cannot send the keys to another node: too little free memory for a copy of a \
                  collection's longest element, or of the users and functions; delete keys or \
@@ -415,7 +425,7 @@ impl ShardMember {
                 rest,
                 is_held: false,
                 is_following: false,
-                warn_at: None,
+                room_wait: None,
             })
         };
         if std::mem::replace(&mut self.walk, walk.and_then(new)).is_some_and(|old| old.is_following)
@@ -499,11 +509,11 @@ impl ShardMember {
         }
         if walk.walk.lacks_room() {
             walk.is_held = true;
-            walk.report_shortage();
+            walk.wait_for_room();
             return None;
         }
 
-        walk.warn_at = None;
+        walk.room_wait = None;
         let range = (!chunk.continues).then_some((chunk.head.from, chunk.head.to));
         let chunk = ResyncChunk { resync: walk.id, shard: shard.id.0, range, records };
         if walk.walk.is_done()

@@ -49,6 +49,10 @@ fn a_snapshot_waits_for_the_room_of_one_copy_of_the_catalog() {
     let mut recorder = Recorder::new(ShardId(0));
     let mut chunk = Chunk::default();
 
+    with_source(units::<6>, || walk.step(store, &mut recorder, Position(0), &mut chunk)).unwrap();
+    assert!(walk.lacks_room(), "the reserve is the last resort");
+
+    walk.use_reserve();
     with_source(units::<5>, || walk.step(store, &mut recorder, Position(0), &mut chunk)).unwrap();
     assert!(walk.lacks_room() && chunk.records.is_empty());
 

@@ -15,6 +15,7 @@ use std::mem::take;
 use base::ids::{DbId, SlotId};
 use base::room::{self, Need};
 
+use super::copy_claims::MAX_UNASKED_BYTES;
 use super::walk::STEP_BYTES;
 use super::write_pause::WritePause;
 use crate::journal::{
@@ -36,8 +37,6 @@ const MAX_ITEMS: usize = 512;
 /// clients change it. After that it writes the collection in one step, or pauses the writers, to
 /// guarantee progress.
 const MAX_ATTEMPTS: u32 = 8;
-/// Length up to which the node's reserve has room for the copy of an element.
-const SHORT_ELEMENT_BYTES: usize = if cfg!(test) { 16 << 10 } else { 1 << 20 };
 
 /// A snapshot's progress in writing large collections over several steps. It covers the keys at one
 /// position of the key scan, since several keys can have the same scan cursor.
@@ -81,11 +80,11 @@ impl LargeCollectionWriter {
         self.at
     }
 
-    /// Claims the room for a copy of the longest element that the collections can have.
-    pub(super) fn claim_element(&self, store: &Store) -> bool {
+    /// The bytes that the next step copies if it meets the longest element that the collections can have.
+    pub(super) fn max_copied_bytes(&self, store: &Store) -> usize {
         let longest = LONGEST_ELEMENT.bytes();
-        if longest <= SHORT_ELEMENT_BYTES {
-            return true;
+        if longest <= MAX_UNASKED_BYTES {
+            return longest;
         }
 
         let mut bytes = longest.min(self.value_bytes(store, LongStrings::Lent));
@@ -94,8 +93,7 @@ impl LargeCollectionWriter {
         store.large_values(self.at, self.next(), self.strings, &mut |entry| {
             bytes += name_copies * entry.key.bytes().len();
         });
-
-        bytes <= SHORT_ELEMENT_BYTES || room::with_reserve(|| room::claim(Need::Work, bytes))
+        bytes
     }
 
     /// The bytes that writing the keys at the cursor copies.

@@ -13,6 +13,7 @@
 #![forbid(unsafe_code)]
 
 mod chunk;
+mod copy_claims;
 mod large;
 mod positions;
 #[cfg(test)]

@@ -7,10 +7,11 @@
 #![forbid(unsafe_code)]
 
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use base::ids::SlotId;
-use base::room::{self, Need};
 
+use super::copy_claims::CopyClaims;
 use super::large::LargeCollectionWriter;
 use super::{Chunk, ChunkKind};
 use crate::journal::{Position, Recorder, WholeValues};
@@ -20,8 +21,6 @@ use crate::store::{LongStrings, ScanCursor, Store};
 pub(super) const STEP_BYTES: usize = 64 << 10;
 /// Maximum bytes copied per snapshot step, unless a single entry is larger: about 50 us.
 const MAX_STEP_BYTES: usize = 128 << 10;
-/// A longer step, which a large catalog or a key with a long name causes, asks for room.
-const MAX_UNASKED_BYTES: usize = 1 << 20;
 /// Maximum entries per snapshot step: about 30 us, or twice that with the largest inline values.
 const STEP_ENTRIES: usize = 256;
 /// Maximum slots examined per snapshot step.
@@ -50,16 +49,16 @@ pub struct Walk {
     under_way: Option<WholeValues>,
     has_catalog: bool,
     strings: LongStrings,
-    /// Whether a step waits until the node has room for the copy of a long element or the catalog.
-    asks_for_room: bool,
+    /// The room for the copy of a long element, a long name or the catalog.
+    claims: CopyClaims,
     lacks_room: bool,
 }
 
-fn claim_copy(bytes: usize) -> bool {
-    bytes <= MAX_UNASKED_BYTES || room::with_reserve(|| room::claim(Need::Work, bytes))
-}
-
 impl Walk {
+    /// How long a walk that [lacks room](Self::lacks_room) waits before it [uses the
+    /// reserve](Self::use_reserve).
+    pub const RESERVE_DELAY: Duration = Duration::from_secs(1);
+
     /// Starts an incremental snapshot of `slots`.
     pub fn new(slots: RangeInclusive<SlotId>) -> Self {
         let next = ScanCursor::within(*slots.start(), 0, 1);
@@ -74,7 +73,7 @@ impl Walk {
             under_way: None,
             has_catalog: false,
             strings: LongStrings::Lent,
-            asks_for_room: false,
+            claims: CopyClaims::Unlimited,
             lacks_room: false,
         }
     }
@@ -92,7 +91,12 @@ impl Walk {
 
     /// Lets a step do nothing while the node has no room for it; see [`Self::lacks_room`].
     pub fn asking_for_room(self) -> Self {
-        Self { asks_for_room: true, ..self }
+        Self { claims: CopyClaims::AboveReserve, ..self }
+    }
+
+    /// Lets the further steps take a part of the node's reserve.
+    pub fn use_reserve(&mut self) {
+        self.claims = CopyClaims::IntoReserve;
     }
 
     /// Whether the last step has left its chunk empty, because a long copy may not fit.
@@ -121,7 +125,7 @@ impl Walk {
         let needs_catalog = self.has_catalog && self.next == ScanCursor(0);
         let catalog_bytes = store.catalog.encoded_len();
 
-        self.lacks_room = needs_catalog && self.asks_for_room && !claim_copy(catalog_bytes);
+        self.lacks_room = needs_catalog && !self.claims.claim(catalog_bytes);
         if self.lacks_room {
             chunk.continues = true;
             return Ok(());
@@ -160,7 +164,7 @@ impl Walk {
             return self.step_large(store, recorder, now_at, chunk);
         }
 
-        self.lacks_room = self.asks_for_room && !self.claim_step(to);
+        self.lacks_room = !self.claims.claim(self.weight_before(to));
         if self.lacks_room {
             chunk.continues = true;
             return Ok(());
@@ -183,11 +187,11 @@ impl Walk {
         Ok(())
     }
 
-    /// Claims the room for a copy of the weighed entries before `to`.
-    fn claim_step(&self, to: ScanCursor) -> bool {
+    /// The bytes that a copy of the weighed entries before `to` takes.
+    fn weight_before(&self, to: ScanCursor) -> usize {
         let entries = self.weights.iter().filter(|(at, ..)| *at < to);
 
-        claim_copy(entries.map(|(_, bytes, _)| bytes).sum())
+        entries.map(|(_, bytes, _)| bytes).sum()
     }
 
     /// Shortens the scan cursor range `from..to` to fit one snapshot step's byte budget, and
@@ -231,7 +235,7 @@ impl Walk {
         chunk: &mut Chunk,
     ) -> Result<(), SlotId> {
         let Some(large) = &mut self.large else { return Ok(()) };
-        self.lacks_room = self.asks_for_room && !large.claim_element(store);
+        self.lacks_room = !self.claims.claim(large.max_copied_bytes(store));
         if self.lacks_room {
             chunk.continues = true;
             return Ok(());
