@@ -27,6 +27,10 @@ use node::{serve, signals};
 #[global_allocator]
 static ALLOCATOR: driver::audit::AuditedAllocator = driver::audit::AuditedAllocator;
 
+#[cfg(not(debug_assertions))]
+#[global_allocator]
+static ALLOCATOR: driver::allocator::Allocator = driver::allocator::Allocator;
+
 fn main() -> ExitCode {
     #[cfg(debug_assertions)]
     driver::audit::enable_if_requested();

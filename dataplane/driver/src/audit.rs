@@ -3,17 +3,19 @@
 //! Unsafe because it implements `GlobalAlloc`.
 #![allow(unsafe_code)]
 
-use std::alloc::{GlobalAlloc, Layout, System};
+use std::alloc::{GlobalAlloc, Layout};
 use std::backtrace::Backtrace;
 use std::fs::File;
 use std::io::Write;
 
 use base::audit;
 
+use crate::allocator::Allocator;
+
 /// Names the file to which the audit appends its findings. Without it, the audit is off.
 const FILE_VARIABLE: &str = "CORELANE_TEST_AUDIT";
 
-/// The system's allocator, with the audit.
+/// The [`Allocator`], with the audit.
 #[derive(Debug)]
 pub struct AuditedAllocator;
 
@@ -36,30 +38,30 @@ fn report(bytes: usize) {
     let _ = file.write_all(finding.as_bytes());
 }
 
-// SAFETY: each call goes to the system's allocator unchanged. The audit allocates only to report, and
+// SAFETY: each call goes to the other allocator unchanged. The audit allocates only to report, and
 // is off meanwhile.
 unsafe impl GlobalAlloc for AuditedAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         audit::allocated(layout.size());
         // SAFETY: as our caller promised.
-        unsafe { System.alloc(layout) }
+        unsafe { Allocator.alloc(layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         audit::allocated(layout.size());
         // SAFETY: as our caller promised.
-        unsafe { System.alloc_zeroed(layout) }
+        unsafe { Allocator.alloc_zeroed(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
         audit::freed(layout.size());
         // SAFETY: as our caller promised.
-        unsafe { System.dealloc(pointer, layout) }
+        unsafe { Allocator.dealloc(pointer, layout) }
     }
 
     unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         audit::resized(layout.size(), size);
         // SAFETY: as our caller promised.
-        unsafe { System.realloc(pointer, layout, size) }
+        unsafe { Allocator.realloc(pointer, layout, size) }
     }
 }

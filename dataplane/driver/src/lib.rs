@@ -2,6 +2,7 @@
 //!
 //! Start with [`Driver`]. This crate knows the protocols only by name, as an [`Owner`] or a [`Service`].
 
+pub mod allocator;
 #[cfg(debug_assertions)]
 pub mod audit;
 mod clients;
