@@ -36,6 +36,7 @@ const ALLOWED: [(&str, &[&str]); 32] = [
             "credentials",
             "driver",
             "scripting",
+            "atomic-file",
             "host-info",
         ],
     ),

@@ -19,11 +19,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 
-use atomic_file::{AtomicFile, PRIVATE};
+use atomic_file::{AtomicFile, PRIVATE, writeback};
 use base::file::{
     BLOCK_BYTES, FRAME_HEAD_BYTES, FileHeader, FileKind, FrameHead, MAX_FRAME_BYTES, NodeId,
     Position, Salt, ScanEnd, Scanned, SegmentScan,
 };
+use base::room::{self, Need};
 use base::time::UnixMs;
 
 use crate::disk_space::available_bytes;
@@ -41,6 +42,8 @@ const AVAILABLE_PER_SEGMENT: u64 = 16;
 pub(crate) const MIN_SEGMENT_BYTES: usize = 64 << 10;
 /// Maximum number of bytes that are batched into one write.
 const WRITE_BYTES: usize = 1 << 20;
+/// The same on a node without room for the two copies that a write makes.
+const SHORT_WRITE_BYTES: usize = 128 << 10;
 /// Maximum payload of one frame, the checksummed unit in which the log file is written.
 const PAYLOAD_BYTES: usize = MAX_FRAME_BYTES - FRAME_HEAD_BYTES;
 /// Size of a record's header: length, kind and index.
@@ -157,12 +160,15 @@ fn write_orders(mut segments: Segments, from: &flume::Receiver<Order>, health: &
     let (mut records, mut waiting) = (Vec::new(), Vec::new());
     let name = format!("the Raft log in {}", segments.place.dir.display());
     while let Ok(first) = from.recv() {
+        let has_room = room::left(Need::Spare) > 2 * WRITE_BYTES;
+        let max_bytes = if has_room { WRITE_BYTES } else { SHORT_WRITE_BYTES };
+
         let (mut next, mut bytes) = (Some(first), 0);
         while let Some(order) = next {
             bytes += order.records.iter().map(|record| record.body.len()).sum::<usize>();
             records.extend(order.records);
             waiting.extend(order.done);
-            next = if bytes < WRITE_BYTES { from.try_recv().ok() } else { None };
+            next = if bytes < max_bytes { from.try_recv().ok() } else { None };
         }
         if waiting.is_empty() {
             continue;
@@ -510,11 +516,14 @@ fn create(
 ) -> io::Result<File> {
     let path = path(place, number);
     let new = AtomicFile::create_at(path.with_extension("new"), &path, PRIVATE)?;
-    let zeros = vec![0; 1 << 20];
-    let mut offsets = (0..length).step_by(zeros.len());
     let file = new.file();
-    offsets
-        .try_for_each(|at| file.write_all_at(&zeros[..zeros.len().min(length - at)], at as u64))?;
+
+    let zeros = vec![0; writeback::CHECKED_BYTES];
+    for at in (0..length).step_by(zeros.len()) {
+        file.write_all_at(&zeros[..zeros.len().min(length - at)], at as u64)?;
+        writeback::throttle(file, zeros.len());
+    }
+
     let header = FileHeader {
         kind: FileKind::Raft,
         node: NodeId(place.directory),

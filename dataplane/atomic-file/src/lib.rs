@@ -4,6 +4,7 @@
 
 pub mod readable;
 pub mod stored_file;
+pub mod writeback;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};

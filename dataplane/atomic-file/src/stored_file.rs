@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::{AtomicFile, PRIVATE};
+use crate::{AtomicFile, PRIVATE, writeback};
 
 /// The first word of the header line.
 const MAGIC: &str = "corelane";
@@ -119,6 +119,8 @@ impl Write for Body<'_> {
         let written = self.to.write(&bytes[..bytes.len().min(room as usize)])?;
         self.sum = crc32c::crc32c_append(self.sum, &bytes[..written]);
         self.length += written as u64;
+
+        writeback::throttle(self.to, written);
         Ok(written)
     }
 

@@ -33,6 +33,17 @@ pub struct MemoryReading {
     pub own: u64,
     /// The buffers of the cgroup's sockets, if they count against the limit.
     pub sockets: Option<u64>,
+    /// The cgroup's unwritten pages, if the kernel does not limit them.
+    pub unwritten: Option<UnwrittenPages>,
+}
+
+/// The pages of files that the kernel cannot drop yet, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct UnwrittenPages {
+    /// The pages that are waiting to be written.
+    pub dirty: u64,
+    /// The pages that the disk is writing.
+    pub writeback: u64,
 }
 
 impl MemoryReading {
@@ -85,6 +96,7 @@ struct GroupFiles {
 struct GroupUse {
     total: u64,
     sockets: u64,
+    unwritten: Option<UnwrittenPages>,
 }
 
 impl MemoryGauge {
@@ -171,7 +183,7 @@ impl MemoryGauge {
     pub fn read(&self) -> Option<MemoryReading> {
         let own = fields(&self.status, ["RssAnon:", "RssShmem:"])?.iter().sum();
         if let Some(limit) = self.process_limit {
-            return Some(MemoryReading { limit, used: own, own, sockets: None });
+            return Some(MemoryReading { limit, used: own, own, sockets: None, unwritten: None });
         }
 
         let Some(files) = self.binding_group() else {
@@ -182,6 +194,7 @@ impl MemoryGauge {
                 used: limit.saturating_sub(available + swap),
                 own,
                 sockets: None,
+                unwritten: None,
             });
         };
 
@@ -192,7 +205,13 @@ impl MemoryGauge {
 
         let used = group.total.saturating_sub(free_swap);
         let sockets = files.is_v2.then_some(group.sockets);
-        Some(MemoryReading { limit, used, own: own + group.sockets, sockets })
+        Some(MemoryReading {
+            limit,
+            used,
+            own: own + group.sockets,
+            sockets,
+            unwritten: group.unwritten,
+        })
     }
 }
 
@@ -219,18 +238,20 @@ impl GroupFiles {
     fn used(&self, limit: u64, own: u64) -> Option<GroupUse> {
         // Version 1 does not tell the kernel's caches from its page tables.
         if !self.is_v2 {
-            let [anonymous, shared] = fields(&self.stat, ["total_rss", "total_shmem"])?;
+            let names = ["total_rss", "total_shmem", "total_dirty", "total_writeback"];
+            let [anonymous, shared, dirty, writeback] = fields(&self.stat, names)?;
             let kernel = self.kernel.as_ref().and_then(number).unwrap_or(0);
             let max_kernel = limit / MAX_KERNEL_DIVISOR + crate::descriptors::peak() * SOCKET_BYTES;
 
             let total = (anonymous + shared).max(own) + kernel.min(max_kernel);
-            return Some(GroupUse { total, sockets: 0 });
+            let unwritten = Some(UnwrittenPages { dirty, writeback });
+            return Some(GroupUse { total, sockets: 0, unwritten });
         }
 
         let names = ["sock", "active_file", "inactive_file", "slab_reclaimable"];
         let [sockets, reclaimable @ ..] = fields(&self.stat, names)?;
         let total = number(&self.current)?.saturating_sub(reclaimable.iter().sum());
-        Some(GroupUse { total: total.max(own + sockets), sockets })
+        Some(GroupUse { total: total.max(own + sockets), sockets, unwritten: None })
     }
 
     /// The part of the machine's free swap that the group may use.
@@ -314,23 +335,29 @@ mod tests {
         ];
         let files = group("v2", &files);
 
-        assert_eq!(files.used(1_000, 0), Some(GroupUse { total: 520, sockets: 7 }));
+        assert_eq!(
+            files.used(1_000, 0),
+            Some(GroupUse { total: 520, sockets: 7, unwritten: None })
+        );
         assert_eq!([0, 10, 900].map(|free| files.free_swap(1_000, free)), [0, 10, 50]);
     }
 
     #[test]
     fn the_swap_limit_of_cgroup_v1_includes_the_memory() {
+        let stat = "rss 1\ntotal_rss_huge 9\ntotal_rss 400\ntotal_shmem 100\ntotal_dirty 30\n\
+                    total_writeback 50\n";
         let files = [
             ("memory.limit_in_bytes", "1000\n"),
             ("memory.usage_in_bytes", "900\n"),
-            ("memory.stat", "rss 1\ntotal_rss_huge 9\ntotal_rss 400\ntotal_shmem 100\n"),
+            ("memory.stat", stat),
             ("memory.kmem.usage_in_bytes", "20\n"),
             ("memory.memsw.limit_in_bytes", "1200\n"),
             ("memory.memsw.usage_in_bytes", "950\n"),
         ];
         let files = group("v1", &files);
 
-        assert_eq!(files.used(1_000, 0), Some(GroupUse { total: 520, sockets: 0 }));
+        let unwritten = Some(UnwrittenPages { dirty: 30, writeback: 50 });
+        assert_eq!(files.used(1_000, 0), Some(GroupUse { total: 520, sockets: 0, unwritten }));
         assert_eq!(files.free_swap(1_000, 900), 150);
     }
 

@@ -312,7 +312,10 @@ impl DiskFile for File {
     }
 
     fn write_at(&self, buffer: &Aligned, from: usize, len: usize, at: u64) -> io::Result<usize> {
-        FileExt::write_at(self, &buffer[from..from + len], at)
+        let written = FileExt::write_at(self, &buffer[from..from + len], at)?;
+
+        atomic_file::writeback::throttle(self, written);
+        Ok(written)
     }
 
     fn sync(&self) -> io::Result<()> {

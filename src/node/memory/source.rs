@@ -5,9 +5,10 @@ use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Instant;
 
+use atomic_file::writeback::{self, PageCache};
 use base::room::{self, AMPLE_BYTES, Room};
 use driver::net::buffer_limits;
-use host_info::memory::{MemoryGauge, MemoryReading};
+use host_info::memory::{MemoryGauge, MemoryReading, UnwrittenPages};
 
 /// The fastest growth of one shard.
 const BYTES_PER_NANOSECOND: u64 = 8;
@@ -64,7 +65,9 @@ pub(crate) fn install_source(gauge: MemoryGauge) {
         kept_for_copies: AtomicU64::new(0),
         reclaimable: AtomicU64::new(0),
     });
-    source.measure();
+    if source.measure().is_some_and(|reading| reading.unwritten.is_some()) {
+        writeback::set_gauge(|| SOURCE.get()?.page_cache());
+    }
 
     let refresh = |margin| _ = SOURCE.get().map(|source| source.refresh(margin as u64));
     room::set_source(|| SOURCE.get()?.fresh_room(), refresh, dataplane::trim::trim_heap);
@@ -82,6 +85,14 @@ impl RoomSource {
             self.measure();
         }
         self.room()
+    }
+
+    /// The unwritten pages now, if the kernel does not limit them.
+    fn page_cache(&self) -> Option<PageCache> {
+        let reading = self.gauge.read()?;
+        let UnwrittenPages { dirty, writeback } = reading.unwritten?;
+
+        Some(PageCache { capacity: reading.limit.saturating_sub(reading.used), dirty, writeback })
     }
 
     /// Takes a new reading if the shards could have used up `margin` bytes since the latest one.
@@ -136,6 +147,7 @@ impl RoomSource {
             dataplane::trim::limit_free_top(free_top as usize);
         }
 
+        driver::allocator::set_free_memory(free as usize);
         self.free.store(free, Relaxed);
         self.measured_at.store(began, Release);
         self.valid_until.store(began + self.validity(free), Release);

@@ -303,6 +303,7 @@ fn copy(mut export: impl Read, mark: &str, mut file: &File) -> io::Result<()> {
     while export.by_ref().take(1 << 20).read_to_end(&mut pending)? > 0 {
         let complete = pending.len().saturating_sub(MARK_BYTES);
         file.write_all(&pending[..complete])?;
+        atomic_file::writeback::throttle(file, complete);
         pending.drain(..complete);
     }
     if pending != mark.as_bytes() {

@@ -151,7 +151,11 @@ impl OutputFile {
         let is_small = length.is_some_and(|length| length <= MAX_OUTPUT_BYTES);
 
         if self.file.is_some() || !is_small {
-            match self.open().and_then(|file| file.write_all(bytes)) {
+            let write = |file: &mut File| {
+                file.write_all(bytes).map(|()| atomic_file::writeback::throttle(file, bytes.len()))
+            };
+
+            match self.open().and_then(write) {
                 Ok(()) => _ = self.content.take_if(|_| !is_small),
                 // The output stays in memory until a descriptor is free.
                 Err(error) if self.file.is_none() && is_shortage(&error) => {}

@@ -334,6 +334,7 @@ impl Segments {
             let _ = file.set_len(segment.bytes);
             return Err(error);
         }
+        atomic_file::writeback::throttle(file, records.len());
 
         segment.modified = segment.modified.max(modified);
         self.add_records(number, records);

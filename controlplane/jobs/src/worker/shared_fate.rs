@@ -235,7 +235,13 @@ mod tests {
 
     #[test]
     fn a_small_command_survives_keys_that_have_filled_the_memory() {
-        let reading = |used| MemoryReading { limit: 100_000, used, own: 50_000, sockets: None };
+        let reading = |used| MemoryReading {
+            limit: 100_000,
+            used,
+            own: 50_000,
+            sockets: None,
+            unwritten: None,
+        };
 
         assert!(!is_due(reading(94_000), 40_000, 40_000));
         assert!(is_due(reading(95_000), 6_000, 6_000));

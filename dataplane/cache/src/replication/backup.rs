@@ -70,6 +70,7 @@ fn write(
         unfinished_shards -= usize::from(chunk.is_last);
         envelope.append(&chunk.bytes, &mut bytes);
         file.write_all(&bytes)?;
+        atomic_file::writeback::throttle(file, bytes.len());
         bytes.clear();
     }
     envelope.finish(&mut bytes);

@@ -120,6 +120,9 @@ pub trait LogSink: io::Write {
 
     /// Whether `other` refers to the same file.
     fn is_same_file(&self, other: &Self) -> bool;
+
+    /// Waits for the disk after a write of `bytes`, if the sink is a file that needs that.
+    fn throttle(&self, _bytes: usize) {}
 }
 
 impl LogSink for File {
@@ -134,6 +137,10 @@ impl LogSink for File {
     fn is_same_file(&self, other: &Self) -> bool {
         let identity = |file: &Self| file.metadata().map(|about| (about.dev(), about.ino()));
         matches!((identity(self), identity(other)), (Ok(one), Ok(two)) if one == two)
+    }
+
+    fn throttle(&self, bytes: usize) {
+        atomic_file::writeback::throttle(self, bytes);
     }
 }
 
@@ -318,6 +325,8 @@ fn write<W: LogSink>(
         let lines = bytes[..whole].iter().filter(|byte| **byte == b'\n').count();
         return Err((lines as u64, error));
     }
+
+    file.throttle(written);
     Ok(())
 }
 

@@ -87,6 +87,7 @@ impl SpoolFile {
         for block in blocks {
             file.file().write_all_at(block, offset)?;
             offset += block.len() as u64;
+            atomic_file::writeback::throttle(file.fd(), block.len());
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ const LIMIT: u64 = 128 << 20;
 const NOW: Now = Now { mono: Nanos(0), wall_us: 1_000_000 };
 
 fn reading(own: u64, foreign: u64) -> Option<MemoryReading> {
-    Some(MemoryReading { limit: LIMIT, used: own + foreign, own, sockets: None })
+    Some(MemoryReading { limit: LIMIT, used: own + foreign, own, sockets: None, unwritten: None })
 }
 
 /// A batch that fills a tight round.

@@ -56,6 +56,7 @@ impl Snapshot {
 
             let record = encode(&part)?;
             to.write_all(&record)?;
+            atomic_file::writeback::throttle(file.file(), record.len());
             length += record.len();
             if length - synced >= SYNC_BYTES {
                 file.file().sync_data()?;
