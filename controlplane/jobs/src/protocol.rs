@@ -316,6 +316,17 @@ impl Assignment {
         action + self.secrets.size() + texts.map(|text| text.len()).sum::<usize>()
     }
 
+    /// The bytes of [`Self::size`] that other owners in this process hold too, such as its scheduler.
+    pub(super) fn shared_size(&self) -> usize {
+        let job_body = match &self.action {
+            Action::Http(http) => Some(&http.body),
+            Action::Command(_) => None,
+        };
+        let bodies = job_body.into_iter().chain(self.task_body());
+
+        bodies.filter(|body| Arc::strong_count(body) > 1).map(|body| body.len()).sum()
+    }
+
     pub(super) fn task_body(&self) -> Option<&Arc<str>> {
         self.task.as_ref()?.body.as_ref()
     }

@@ -169,8 +169,8 @@ pub struct HttpSpec {
     pub url: Url,
     /// Headers other than Host and Content-Length.
     pub headers: Vec<(String, String)>,
-    /// The request body.
-    pub body: String,
+    /// The request body, which all attempts of the job share.
+    pub body: Arc<str>,
     /// Headers from Secrets.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub headers_from: Vec<SecretValue>,

@@ -4,7 +4,7 @@
 //! has an [`Allowance`], and a further one starts only if there is room for all of them.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use base::room::{self, Need};
@@ -111,9 +111,7 @@ impl MemoryShare {
     /// Lists the request of `assignment` as waiting. `None` if there is no room to keep it until its turn.
     pub(super) fn enter(&'static self, assignment: &Assignment) -> Option<Allowance> {
         let text_bytes = assignment.size();
-        // The scheduler of this process shares its copy of a task's body.
-        let shared_body = assignment.task_body().filter(|body| Arc::strong_count(body) > 1);
-        let held_bytes = text_bytes - shared_body.map_or(0, |body| body.len());
+        let held_bytes = text_bytes - assignment.shared_size();
 
         let mut holders = lock(&self.holders);
         if holders.by_job.contains_key(&assignment.job) && holders.is_crowded(MAX_WAITING_BYTES) {
@@ -219,7 +217,7 @@ mod tests {
     use std::task::{Context, Waker};
 
     use base::room::Room;
-    use documents::schedule::{Action, CommandSpec};
+    use documents::schedule::{Action, CommandSpec, HttpSpec, Url};
 
     use super::*;
 
@@ -276,6 +274,29 @@ mod tests {
         });
         assert_eq!(start_all(&SHARE, "hung").len(), 1_024);
         assert_eq!(lock(&SHARE.holders).bytes, 0);
+    }
+
+    #[test]
+    fn waiting_requests_share_the_body_of_their_job() {
+        static SHARE: MemoryShare = MemoryShare::new();
+        const BODY_BYTES: usize = 60_000;
+
+        let action = Action::Http(HttpSpec {
+            method: "POST".into(),
+            url: Url::parse("http://a/", false).unwrap(),
+            headers: Vec::new(),
+            body: "x".repeat(BODY_BYTES).into(),
+            headers_from: Vec::new(),
+        });
+        let launched = Assignment { action: action.clone(), ..assignment("report", 0) };
+
+        let _local = SHARE.enter(&launched);
+        assert_eq!(lock(&SHARE.holders).waiting_bytes, 0);
+
+        // The worker of another process has a copy of its own.
+        let received = serde_json::from_value(serde_json::to_value(&launched).unwrap()).unwrap();
+        let _remote = SHARE.enter(&received);
+        assert_eq!(lock(&SHARE.holders).waiting_bytes, BODY_BYTES);
     }
 
     #[test]

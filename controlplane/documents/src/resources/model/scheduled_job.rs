@@ -431,7 +431,7 @@ fn http_of(node: &Node, reader: &mut ModelReader<'_>) -> Option<HttpSpec> {
         method: text("method").unwrap_or("GET").into(),
         url: read?,
         headers: texts(node, "headers"),
-        body: text("body").unwrap_or_default().into(),
+        body: text("body").map(Into::into).unwrap_or_default(),
         headers_from: job_secrets::headers_from(node, "spec.http", reader),
     })
 }
