@@ -75,6 +75,15 @@ fn code_bytes(shard: &Shard, code: &[u8]) -> usize {
     usize::from(shard.partition.shards()) * (LIBRARY_BYTES + 2 * compiled_bytes(code))
 }
 
+/// The estimated memory that storing a cached script and its stamp takes on all shards.
+pub(super) fn stored_script_bytes(shard: &Shard, text: &[u8]) -> usize {
+    /// The copies besides those of the catalogs: in the request, on its link, in the journal and for
+    /// the replicas.
+    const PASSING_COPIES: usize = 4;
+
+    (usize::from(shard.partition.shards()) + PASSING_COPIES) * (2 * ENTRY_BYTES + text.len())
+}
+
 /// The memory that the catalog must leave free once it has grown by `added` bytes. A large one takes
 /// neither the room for its own copies, nor any other that the node keeps.
 pub(super) fn room_beside_catalog(shard: &Shard, added: usize) -> usize {

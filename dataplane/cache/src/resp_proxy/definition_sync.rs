@@ -43,6 +43,8 @@ struct PeerProgress {
     due: Option<Nanos>,
     /// Number of failed attempts since the last success or change of the topology.
     failures: u32,
+    /// Whether this peer has refused the last request for lack of memory.
+    lacks_room: bool,
     /// Only for the local node: whether the ACL users, functions and scripts that changed before it
     /// became a primary have been assigned versions.
     has_stamped_old_changes: bool,
@@ -126,6 +128,8 @@ impl DefinitionSync {
     ) {
         let Some(peer) = self.peers.get_mut(&node) else { return };
         let sent = peer.in_flight.take().unwrap_or_default();
+        peer.lacks_room = outcome.as_ref().is_ok_and(|reply| reply.starts_with(b"-OOM"));
+
         if outcome.is_ok_and(|reply| !is_error(reply)) {
             peer.confirmed.extend(sent);
             (peer.due, peer.failures) = (Some(now), 0);
@@ -150,6 +154,10 @@ impl PeerProgress {
             }
             // The time of an old change is unknown, so it loses against any later one elsewhere.
             Node::Local => definitions.stamp_request(0),
+            // Removals go alone only after a refusal, so that a replacement normally has no gap.
+            Node::Remote(_) if self.lacks_room => definitions
+                .removal_request(&self.confirmed)
+                .or_else(|| definitions.merge_request(&self.confirmed)),
             Node::Remote(_) => definitions.merge_request(&self.confirmed),
         };
         self.has_stamped_old_changes |= update.is_none();
@@ -171,6 +179,21 @@ impl PeerProgress {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_refusal_for_memory_separates_the_removals() {
+        let mut sync = DefinitionSync::default();
+        sync.peers.insert(Node::Local, PeerProgress::default());
+
+        let lacks_room = |reply: &str| {
+            sync.complete(Node::Local, Ok(reply.as_bytes()), Nanos(0));
+            sync.peers[&Node::Local].lacks_room
+        };
+        let refusal = format!("-{}\r\n", shards::command::CommandError::NO_ROOM);
+
+        let replies = ["-CLUSTERDOWN no lease\r\n", &refusal, "+OK\r\n"];
+        assert_eq!(replies.map(lacks_room), [false, true, false]);
+    }
 
     #[test]
     fn the_backoff_begins_only_after_a_new_primary_has_had_time_to_serve() {

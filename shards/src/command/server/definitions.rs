@@ -10,11 +10,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use base::room::{self, Need};
 use store::journal::{Bytes, put_string, take_string};
 use store::{STORED_SCRIPT_PREFIX, Section};
 
 use super::acl::{close_clients, close_denied_subscribers};
 use crate::acl::{BACKUP_USER, DEFAULT_USER};
+use crate::command::retained_memory::{room_beside_catalog, stored_script_bytes};
 use crate::command::{Args, Availability, CommandError, Context, Shard};
 use crate::reply::Reply;
 use crate::script::{Script, from_hex, hex};
@@ -119,6 +121,9 @@ impl<'a> SharedDefinitions<'a> {
     /// Builds the `CL.DEFINE STAMP` request that assigns new versions to the locally changed ACL
     /// users, function libraries and scripts. Returns it with those versions, or `None` if nothing
     /// has changed.
+    ///
+    /// A script that is only cached enters the catalog with its stamp. Without room for that, it is left
+    /// to a later request.
     pub fn stamp_request(self, wall_us: u64) -> Option<(Vec<u8>, DefinitionVersions)> {
         let ids = self.ids();
         let changed = ids.iter().filter(|(section, name)| self.has_local_change(*section, name));
@@ -127,7 +132,22 @@ impl<'a> SharedDefinitions<'a> {
             let body = self.body(*section, name);
             DefinitionEntry { section: *section, name, body, time: wall_us.max(next) }
         });
-        request(b"STAMP", entries)
+
+        let mut room_left = room::left(Need::Write).saturating_sub(room_beside_catalog(self.0, 0));
+        let fits = |entry: &DefinitionEntry<'_>| {
+            let is_stored = self.0.store.catalog.get(entry.section, entry.name).is_some();
+            if is_stored || entry.body.is_empty() {
+                return true;
+            }
+
+            let Some(rest) = room_left.checked_sub(stored_script_bytes(self.0, entry.body)) else {
+                return false;
+            };
+            room_left = rest;
+            true
+        };
+
+        request(b"STAMP", entries.filter(fits))
     }
 
     /// Builds the `CL.DEFINE MERGE` request that sends another primary the ACL users, function
@@ -138,12 +158,7 @@ impl<'a> SharedDefinitions<'a> {
         confirmed: &DefinitionVersions,
     ) -> Option<(Vec<u8>, DefinitionVersions)> {
         let ids = self.ids();
-        let entries = ids.iter().filter_map(|id @ (section, name)| {
-            let stamp = self.stamp(*section, name).filter(|it| confirmed.get(id) != Some(it))?;
-            let body = self.body(*section, name);
-            let entry = DefinitionEntry { section: *section, name, body, time: stamp.time };
-            stamp.describes(body).then_some(entry)
-        });
+        let entries = ids.iter().filter_map(|id| self.unconfirmed_entry(id, confirmed));
 
         // Users come first.
         let mut has_users = false;
@@ -157,6 +172,32 @@ impl<'a> SharedDefinitions<'a> {
         });
 
         request(b"MERGE", entries)
+    }
+
+    /// Like [`Self::merge_request`], with only the removals. A full primary accepts these, and they may
+    /// free the room for the rest.
+    pub fn removal_request(
+        self,
+        confirmed: &DefinitionVersions,
+    ) -> Option<(Vec<u8>, DefinitionVersions)> {
+        let ids = self.ids();
+        let entries = ids.iter().filter_map(|id| self.unconfirmed_entry(id, confirmed));
+
+        request(b"MERGE", entries.filter(|entry| entry.body.is_empty()))
+    }
+
+    /// The current version of a definition, if it has a stamp that is not in `confirmed`.
+    fn unconfirmed_entry(
+        self,
+        id: &'a DefinitionId,
+        confirmed: &DefinitionVersions,
+    ) -> Option<DefinitionEntry<'a>> {
+        let (section, name) = id;
+        let stamp = self.stamp(*section, name).filter(|it| confirmed.get(id) != Some(it))?;
+        let body = self.body(*section, name);
+
+        let entry = DefinitionEntry { section: *section, name, body, time: stamp.time };
+        stamp.describes(body).then_some(entry)
     }
 
     /// Removes the versions whose stamps this primary has dropped.

@@ -37,6 +37,25 @@ fn client_with_libraries(count: usize) -> Client {
     client
 }
 
+/// Runs an encoded CL.DEFINE request as a node of the cluster, and returns the reply.
+fn define(client: &mut Client, request: &[u8]) -> Vec<u8> {
+    let lines: Vec<_> = request.splitn(7, |byte| *byte == b'\n').collect();
+    let payload = lines[6].strip_suffix(b"\r\n").unwrap();
+
+    client.other.user = Some(BACKUP_USER.into());
+    client.run(&[b"CL.DEFINE", lines[4].trim_ascii_end(), payload], true).bytes
+}
+
+/// Stamps local changes with one request, and returns their number.
+fn stamp(client: &mut Client, time: u64) -> usize {
+    let Some((request, versions)) = SharedDefinitions::of(&client.shard).stamp_request(time) else {
+        return 0;
+    };
+
+    assert_eq!(define(client, &request), b"+OK\r\n");
+    versions.len()
+}
+
 #[test]
 fn a_snapshot_waits_for_the_room_of_one_copy_of_the_catalog() {
     let mut client = client_with_libraries(LIBRARIES);
@@ -144,14 +163,6 @@ fn another_lua_state_asks_before_it_compiles_a_library() {
 
 #[test]
 fn a_full_primary_takes_the_users_of_another_but_not_its_libraries() {
-    let define = |client: &mut Client, request: &[u8]| {
-        let lines: Vec<_> = request.splitn(7, |byte| *byte == b'\n').collect();
-        let payload = lines[6].strip_suffix(b"\r\n").unwrap();
-
-        client.other.user = Some(BACKUP_USER.into());
-        client.run(&[b"CL.DEFINE", lines[4].trim_ascii_end(), payload], true).bytes
-    };
-
     let mut source = client_with_libraries(2);
     source.run_line("ACL SETUSER ann off");
     let (stamps, _) = SharedDefinitions::of(&source.shard).stamp_request(1).unwrap();
@@ -165,4 +176,49 @@ fn a_full_primary_takes_the_users_of_another_but_not_its_libraries() {
     assert_eq!(with_source(units::<4>, || define(&mut full, &users)), b"+OK\r\n");
     assert!(with_source(units::<4>, || define(&mut full, &libraries)).starts_with(b"-OOM"));
     assert_eq!(define(&mut full, &libraries), b"+OK\r\n");
+}
+
+#[test]
+fn a_full_primary_takes_the_removals_beside_a_library_that_it_refuses() {
+    let mut source = client_with_libraries(1);
+    stamp(&mut source, 1);
+
+    let mut full = client_with_libraries(0);
+    let definitions = SharedDefinitions::of(&source.shard);
+    let (first, mut confirmed) = definitions.merge_request(&DefinitionVersions::new()).unwrap();
+    assert_eq!(define(&mut full, &first), b"+OK\r\n");
+
+    source.run_line("FUNCTION DELETE l0");
+    source.run_line(&load(1));
+    assert_eq!(stamp(&mut source, 2), 2);
+
+    let definitions = SharedDefinitions::of(&source.shard);
+    let (both, _) = definitions.merge_request(&confirmed).unwrap();
+    assert!(with_source(units::<3>, || define(&mut full, &both)).starts_with(b"-OOM"));
+
+    let (removal, versions) = definitions.removal_request(&confirmed).unwrap();
+    assert_eq!(with_source(units::<2>, || define(&mut full, &removal)), b"+OK\r\n");
+    assert_eq!(full.run_line("FUNCTION LIST"), "*0");
+
+    confirmed.extend(versions);
+    assert!(definitions.removal_request(&confirmed).is_none());
+
+    let (rest, _) = definitions.merge_request(&confirmed).unwrap();
+    assert_eq!(define(&mut full, &rest), b"+OK\r\n");
+    assert_eq!(full.run_line("FCALL f1 0"), ":100000");
+}
+
+#[test]
+fn a_cached_script_is_stamped_only_with_room_to_store_it() {
+    let mut client = client_with_libraries(1);
+    for number in 0..6 {
+        client.run_line(&format!("SCRIPT LOAD return'{number}{}'", "x".repeat(100_000)));
+    }
+
+    assert_eq!(with_source(units::<3>, || stamp(&mut client, 1)), 1, "the stored library");
+    client.run_line("FUNCTION DELETE l0");
+    assert_eq!(with_source(units::<3>, || stamp(&mut client, 2)), 1, "its removal");
+
+    assert_eq!(with_source(units::<4>, || stamp(&mut client, 3)), 4);
+    assert_eq!(stamp(&mut client, 4), 2);
 }
