@@ -21,6 +21,8 @@ const BODY_BYTES: usize = 16 << 10;
 /// copies.
 const SPARE_KEYS: usize = 100;
 const SPARE_VALUE_BYTES: usize = 100_000;
+/// The two segments that a compacted Raft log may span.
+const SHORT_LOG_BYTES: u64 = 16 << 20;
 
 pub(super) fn documents(backend: SocketAddr) -> String {
     let spec =
@@ -56,6 +58,15 @@ fn task_bytes(container: &Container) -> u64 {
     let (_, _, metrics) = support::http::get(container.node.admin, "/metrics");
     let value = metrics.lines().find_map(|line| line.strip_prefix(METRIC));
     value.expect("the memory of tasks").parse().expect("a number")
+}
+
+/// The size of the segments of the node's Raft log of jobs.
+fn log_bytes(container: &Container) -> u64 {
+    let directory = container._data.0.join("raft/jobs");
+    let files = std::fs::read_dir(directory).expect("the log's directory").flatten();
+    let segments = files.filter(|file| file.file_name().to_string_lossy().parse::<u64>().is_ok());
+
+    segments.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum()
 }
 
 #[track_caller]
@@ -153,6 +164,10 @@ fn a_full_member_catches_up_and_follows_more_tasks_than_it_has_room_for() {
         for n in 0..SPARE_KEYS {
             call(&others[0].node, &format!("SET spare{n} {}", "v".repeat(SPARE_VALUE_BYTES)));
         }
+
+        // The member compacts its log only once room is short, which frees more than the jobs need.
+        load(&mix, &others[0]);
+        others[0].expect("the log is compacted", || log_bytes(&others[0]) <= SHORT_LOG_BYTES);
         load(&mix, &others[0]);
 
         let page = format!("http: {{url: 'http://a/', body: {}}}", "x".repeat(60_000));
@@ -161,7 +176,7 @@ fn a_full_member_catches_up_and_follows_more_tasks_than_it_has_room_for() {
         let applied = run_with(first.node.admin, &["apply", "-f", "-"], &jobs);
         assert!(!applied.good && applied.err.contains("node 2 has no memory"), "{applied:?}");
 
-        // More than the log of the backlog, which a slow member may still have held while keys filled it.
+        // More than the member has free, even if it has freed its log only after keys filled it again.
         others[0].kill();
         enqueue(&first, CHURN, 32);
         others[0].start_again();
