@@ -183,7 +183,7 @@ pub struct HttpProxy {
     io: Io,
     backends: Backends,
     admission: Admission,
-    shortage: shortage::Shortage,
+    cached_room: shortage::CachedRoom,
     /// Decides whether the event loop waits for more events.
     pub batching: Batching,
     limit_checks: PendingLimitChecks,
@@ -243,7 +243,7 @@ impl HttpProxy {
             io: Io::new(now.mono),
             backends: Backends::new(now.mono),
             admission: Admission { descriptors: setup.descriptors, ..Admission::default() },
-            shortage: shortage::Shortage::default(),
+            cached_room: shortage::CachedRoom::default(),
             batching: Batching::default(),
             limit_checks: PendingLimitChecks::default(),
             pending_requests: PendingRequests::default(),

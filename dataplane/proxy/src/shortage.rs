@@ -28,14 +28,14 @@ const SHORT_IDLE_TIMEOUT: Nanos = Nanos::SECOND;
 
 /// A shard's view of the node's memory.
 #[derive(Debug, Default)]
-pub(crate) struct Shortage {
+pub(crate) struct CachedRoom {
     /// The bytes that new requests may take before the shard asks for room again.
     credit: usize,
     /// Whether the last turn has ended without room for buffers.
     is_short: bool,
 }
 
-impl Shortage {
+impl CachedRoom {
     /// Limits the `deadline` of an idle backend connection.
     #[inline]
     pub(crate) fn idle_deadline(&self, deadline: Nanos, now: Nanos) -> Nanos {
@@ -49,9 +49,9 @@ impl HttpProxy {
     pub(crate) fn admit_request(&mut self, head_len: usize) -> bool {
         let bytes = REQUEST_BYTES + HEAD_COPIES * head_len;
 
-        match self.shortage.credit.checked_sub(bytes) {
+        match self.cached_room.credit.checked_sub(bytes) {
             Some(credit) => {
-                self.shortage.credit = credit;
+                self.cached_room.credit = credit;
                 true
             }
             None => self.renew_request_credit(bytes),
@@ -69,7 +69,7 @@ impl HttpProxy {
             room.above(Need::Relay) > (bytes + STEP_BYTES + responses) as i64
         });
 
-        self.shortage.credit = if has_room { STEP_BYTES } else { 0 };
+        self.cached_room.credit = if has_room { STEP_BYTES } else { 0 };
         has_room
     }
 
@@ -108,8 +108,8 @@ impl HttpProxy {
     pub(crate) fn follow_shortage(&mut self, capacity: Capacity<'_>) {
         let is_limited = capacity.max_unsent_bytes > 0;
 
-        self.shortage.is_short = is_limited && !room::has(Need::Buffer, 0);
-        if self.shortage.is_short {
+        self.cached_room.is_short = is_limited && !room::has(Need::Buffer, 0);
+        if self.cached_room.is_short {
             self.io.buffers.release();
         }
     }

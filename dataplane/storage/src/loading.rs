@@ -35,7 +35,7 @@ use store::{Repacking, ScanCursor, Store};
 
 use super::port::Wake;
 pub use container::KeysExceedLimit;
-use container::{Container, NEIGHBOUR_TIMEOUT, STEP_BYTES, Shortage};
+use container::{Container, ContainerShortage, NEIGHBOUR_TIMEOUT, STEP_BYTES};
 use heap::HeapTrimmer;
 use lock_free::channel::ring::{Receiver, Sender, ring};
 
@@ -443,7 +443,9 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
         }
 
         match self.lasting_shortage(bytes)? {
-            Some(Shortage { missing, .. }) => Err(Stopped::Load(LoadError::LongRecord { missing })),
+            Some(ContainerShortage { missing, .. }) => {
+                Err(Stopped::Load(LoadError::LongRecord { missing }))
+            }
             None => Ok(()),
         }
     }
@@ -466,7 +468,7 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
     }
 
     /// The shortage that `bytes` more would cause, even after the keys have been shrunk.
-    fn lasting_shortage(&mut self, bytes: usize) -> Result<Option<Shortage>, Stopped> {
+    fn lasting_shortage(&mut self, bytes: usize) -> Result<Option<ContainerShortage>, Stopped> {
         if self.settled_shortage(bytes)?.is_none() {
             return Ok(None);
         }
@@ -510,7 +512,7 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
 
     /// The shortage that `bytes` more would cause, even after the shards have caught up, the heap has
     /// been trimmed, and other processes have had time to end a peak.
-    fn settled_shortage(&mut self, bytes: usize) -> Result<Option<Shortage>, Stopped> {
+    fn settled_shortage(&mut self, bytes: usize) -> Result<Option<ContainerShortage>, Stopped> {
         if self.container.shortage(bytes).is_none() {
             return Ok(None);
         }
@@ -521,7 +523,7 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
         let deadline = Instant::now() + NEIGHBOUR_TIMEOUT;
         loop {
             let shortage = self.container.shortage(bytes);
-            if !shortage.is_some_and(Shortage::is_foreign) || Instant::now() >= deadline {
+            if !shortage.is_some_and(ContainerShortage::is_foreign) || Instant::now() >= deadline {
                 return Ok(shortage);
             }
 

@@ -19,14 +19,14 @@ const TINY_WRITES_BYTES: usize = 2 * STEP_BYTES;
 
 /// The memory that the writes of one script have added.
 #[derive(Debug, Default)]
-pub(crate) struct Growth {
+pub(crate) struct ScriptGrowth {
     /// The estimated size of the writes that add data.
     written_bytes: usize,
     /// The size of the journal records, which stay in memory until the script ends.
     pub(crate) recorded_bytes: usize,
 }
 
-impl Growth {
+impl ScriptGrowth {
     /// Counts the script's next call, and returns whether the node has room for it.
     #[inline]
     pub(super) fn admit(

@@ -13,7 +13,7 @@ use base::room;
 use store::number;
 
 use super::engine::{Engine, Event, NO_MEMORY, SLICE_NS};
-use super::growth::Growth;
+use super::growth::ScriptGrowth;
 use super::text::{Script, ScriptFlags};
 use super::{Caller, Pool};
 use crate::command::{
@@ -114,7 +114,7 @@ pub struct ScriptRun {
     /// The script's client, if ACL rules restrict it or MONITOR or tracking observes its commands.
     pub(crate) caller: Option<Caller>,
     /// The memory that the script's writes have added.
-    pub(crate) growth: Growth,
+    pub(crate) growth: ScriptGrowth,
     /// The number of write commands that the script has called.
     writes: u32,
 }
@@ -202,7 +202,7 @@ impl ScriptRun {
             has_called,
             counts_errors,
             caller: None,
-            growth: Growth::default(),
+            growth: ScriptGrowth::default(),
             writes: 0,
         })
     }

@@ -35,20 +35,20 @@ pub(super) static REQUESTS: MemoryShare = MemoryShare::new();
 
 /// The memory that running requests may take at any time, and that keys and caches must leave free.
 pub fn room_for_responses() -> u64 {
-    (lock(&REQUESTS.holders).requests * RESPONSE_BYTES) as u64
+    (lock(&REQUESTS.totals).requests * RESPONSE_BYTES) as u64
 }
 
 /// The allowances of running requests.
 #[derive(Debug)]
 pub(super) struct MemoryShare {
-    holders: Mutex<Holders>,
+    totals: Mutex<AllowanceTotals>,
     may_start: Notify,
     may_read: Notify,
     may_poll: Notify,
 }
 
 #[derive(Debug)]
-struct Holders {
+struct AllowanceTotals {
     by_job: BTreeMap<JobName, usize>,
     requests: usize,
     long_bodies: usize,
@@ -56,7 +56,7 @@ struct Holders {
     waiting_bytes: usize,
 }
 
-impl Holders {
+impl AllowanceTotals {
     /// Whether room is short, and waiting requests hold over `max_bytes`.
     fn is_crowded(&self, max_bytes: usize) -> bool {
         self.waiting_bytes > max_bytes && !room::has(Need::Spare, self.bytes)
@@ -92,7 +92,7 @@ impl Holders {
 
 impl MemoryShare {
     const fn new() -> Self {
-        let holders = Holders {
+        let totals = AllowanceTotals {
             by_job: BTreeMap::new(),
             requests: 0,
             long_bodies: 0,
@@ -101,7 +101,7 @@ impl MemoryShare {
         };
 
         Self {
-            holders: Mutex::new(holders),
+            totals: Mutex::new(totals),
             may_start: Notify::const_new(),
             may_read: Notify::const_new(),
             may_poll: Notify::const_new(),
@@ -113,27 +113,36 @@ impl MemoryShare {
         let text_bytes = assignment.size();
         let held_bytes = text_bytes - assignment.shared_size();
 
-        let mut holders = lock(&self.holders);
-        if holders.by_job.contains_key(&assignment.job) && holders.is_crowded(MAX_WAITING_BYTES) {
+        let mut totals = lock(&self.totals);
+        if totals.by_job.contains_key(&assignment.job) && totals.is_crowded(MAX_WAITING_BYTES) {
             return None;
         }
 
-        holders.waiting_bytes += held_bytes;
+        totals.waiting_bytes += held_bytes;
         let job = assignment.job.clone();
-        Some(Allowance { share: self, job, text_bytes, stage: Stage::Waiting { held_bytes } })
+        Some(Allowance {
+            share: self,
+            job,
+            text_bytes,
+            stage: RequestStage::Waiting { held_bytes },
+        })
     }
 
     /// Delays the worker's next poll while room is short, and waiting requests hold much memory. The
     /// delay is limited, since the poll may bring cancellations and other jobs.
     pub(super) async fn pace_poll(&self) {
-        let has_room = |holders: &mut Holders| !holders.is_crowded(MAX_WAITING_BYTES / 3);
+        let has_room = |totals: &mut AllowanceTotals| !totals.is_crowded(MAX_WAITING_BYTES / 3);
 
         let _ = timeout(MAX_DELAY, self.wait_until(&self.may_poll, has_room)).await;
     }
 
     /// Waits until `is_admitted`, and then passes `signal` on to the next waiter.
-    async fn wait_until(&self, signal: &Notify, mut is_admitted: impl FnMut(&mut Holders) -> bool) {
-        while !is_admitted(&mut lock(&self.holders)) {
+    async fn wait_until(
+        &self,
+        signal: &Notify,
+        mut is_admitted: impl FnMut(&mut AllowanceTotals) -> bool,
+    ) {
+        while !is_admitted(&mut lock(&self.totals)) {
             let _ = timeout(RETRY_DELAY, signal.notified()).await;
         }
         signal.notify_one();
@@ -141,7 +150,7 @@ impl MemoryShare {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum RequestStage {
     Waiting { held_bytes: usize },
     Started,
     ReadingLongBody,
@@ -153,32 +162,32 @@ pub(super) struct Allowance {
     share: &'static MemoryShare,
     job: JobName,
     text_bytes: usize,
-    stage: Stage,
+    stage: RequestStage,
 }
 
 impl Allowance {
     /// Waits until the request may be sent.
     pub(super) async fn start(&mut self) {
-        let Stage::Waiting { held_bytes } = self.stage else { return };
+        let RequestStage::Waiting { held_bytes } = self.stage else { return };
         let share = self.share;
         let bytes = self.request_bytes();
 
-        share.wait_until(&share.may_start, |holders| holders.try_start(&self.job, bytes)).await;
-        self.stage = Stage::Started;
+        share.wait_until(&share.may_start, |totals| totals.try_start(&self.job, bytes)).await;
+        self.stage = RequestStage::Started;
 
-        lock(&share.holders).waiting_bytes -= held_bytes;
+        lock(&share.totals).waiting_bytes -= held_bytes;
         share.may_poll.notify_one();
     }
 
     /// Whether more than [`SHORT_BODY_BYTES`] of the response may be stored. Waits a moment for room.
     pub(super) async fn extend(&mut self) -> bool {
         let share = self.share;
-        let turn = share.wait_until(&share.may_read, Holders::try_read_long_body);
+        let turn = share.wait_until(&share.may_read, AllowanceTotals::try_read_long_body);
 
-        if self.stage == Stage::Started && timeout(MAX_DELAY, turn).await.is_ok() {
-            self.stage = Stage::ReadingLongBody;
+        if self.stage == RequestStage::Started && timeout(MAX_DELAY, turn).await.is_ok() {
+            self.stage = RequestStage::ReadingLongBody;
         }
-        self.stage == Stage::ReadingLongBody
+        self.stage == RequestStage::ReadingLongBody
     }
 
     fn request_bytes(&self) -> usize {
@@ -189,23 +198,23 @@ impl Allowance {
 
 impl Drop for Allowance {
     fn drop(&mut self) {
-        let mut holders = lock(&self.share.holders);
-        if let Stage::Waiting { held_bytes } = self.stage {
-            holders.waiting_bytes -= held_bytes;
+        let mut totals = lock(&self.share.totals);
+        if let RequestStage::Waiting { held_bytes } = self.stage {
+            totals.waiting_bytes -= held_bytes;
             return;
         }
 
-        if self.stage == Stage::ReadingLongBody {
-            holders.long_bodies -= 1;
-            holders.bytes -= LONG_BODY_BYTES;
+        if self.stage == RequestStage::ReadingLongBody {
+            totals.long_bodies -= 1;
+            totals.bytes -= LONG_BODY_BYTES;
             self.share.may_read.notify_one();
         }
-        holders.requests -= 1;
-        holders.bytes -= self.request_bytes();
+        totals.requests -= 1;
+        totals.bytes -= self.request_bytes();
 
-        match holders.by_job.get_mut(&self.job) {
+        match totals.by_job.get_mut(&self.job) {
             Some(requests) if *requests > 1 => *requests -= 1,
-            _ => _ = holders.by_job.remove(&self.job),
+            _ => _ = totals.by_job.remove(&self.job),
         }
         self.share.may_start.notify_one();
     }
@@ -273,7 +282,7 @@ mod tests {
             assert_eq!(start_all(&SHARE, "other").len(), 1);
         });
         assert_eq!(start_all(&SHARE, "hung").len(), 1_024);
-        assert_eq!(lock(&SHARE.holders).bytes, 0);
+        assert_eq!(lock(&SHARE.totals).bytes, 0);
     }
 
     #[test]
@@ -291,12 +300,12 @@ mod tests {
         let launched = Assignment { action: action.clone(), ..assignment("report", 0) };
 
         let _local = SHARE.enter(&launched);
-        assert_eq!(lock(&SHARE.holders).waiting_bytes, 0);
+        assert_eq!(lock(&SHARE.totals).waiting_bytes, 0);
 
         // The worker of another process has a copy of its own.
         let received = serde_json::from_value(serde_json::to_value(&launched).unwrap()).unwrap();
         let _remote = SHARE.enter(&received);
-        assert_eq!(lock(&SHARE.holders).waiting_bytes, BODY_BYTES);
+        assert_eq!(lock(&SHARE.totals).waiting_bytes, BODY_BYTES);
     }
 
     #[test]

@@ -258,7 +258,7 @@ impl HttpProxy {
         };
 
         self.stats.idle_upstreams.set(self.backends.pool.idle() as u64);
-        let deadline = self.shortage.idle_deadline(deadline.min(latest), self.now.mono);
+        let deadline = self.cached_room.idle_deadline(deadline.min(latest), self.now.mono);
         let idle = IdlePeriod { deadline, ..idle };
         self.park_backend(cx, backend, State::Idle, idle);
     }

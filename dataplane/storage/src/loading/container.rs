@@ -39,20 +39,20 @@ impl fmt::Display for KeysExceedLimit {
 
 /// A lack of memory in the container.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Shortage {
+pub(super) struct ContainerShortage {
     pub(super) missing: u64,
     reading: MemoryReading,
 }
 
-impl Shortage {
+impl ContainerShortage {
     /// Whether it would end if other processes returned their memory.
     pub(super) fn is_foreign(self) -> bool {
         self.reading.foreign() >= self.missing.max(NEIGHBOUR_BYTES)
     }
 }
 
-impl From<Shortage> for KeysExceedLimit {
-    fn from(shortage: Shortage) -> Self {
+impl From<ContainerShortage> for KeysExceedLimit {
+    fn from(shortage: ContainerShortage) -> Self {
         let reading = shortage.reading;
 
         Self { limit: reading.limit, foreign: shortage.is_foreign().then(|| reading.foreign()) }
@@ -84,10 +84,10 @@ impl Container {
     }
 
     /// The shortage that `bytes` more would cause.
-    pub(super) fn shortage(&self, bytes: usize) -> Option<Shortage> {
+    pub(super) fn shortage(&self, bytes: usize) -> Option<ContainerShortage> {
         let reading = (self.read)()?;
         let missing = (reading.used + bytes as u64 + MARGIN_BYTES).saturating_sub(reading.limit);
 
-        (missing > 0).then_some(Shortage { missing, reading })
+        (missing > 0).then_some(ContainerShortage { missing, reading })
     }
 }
