@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use base::room::{self, Need};
+use base::room::{self, Need, PendingBytes};
 use documents::schedule::JobName;
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -51,7 +51,8 @@ pub(super) struct MemoryShare {
 struct AllowanceTotals {
     by_job: BTreeMap<JobName, usize>,
     requests: usize,
-    long_bodies: usize,
+    /// The room of each long body. Other threads must see it, since bodies arrive in bursts.
+    long_bodies: Vec<PendingBytes>,
     bytes: usize,
     waiting_bytes: usize,
 }
@@ -80,12 +81,11 @@ impl AllowanceTotals {
 
     /// Counts a long body, unless it must wait. One always has room.
     fn try_read_long_body(&mut self) -> bool {
-        if self.long_bodies > 0 && !room::has(Need::Work, self.bytes + LONG_BODY_BYTES) {
+        if !self.long_bodies.is_empty() && !room::has(Need::Work, self.bytes + LONG_BODY_BYTES) {
             return false;
         }
 
-        self.long_bodies += 1;
-        self.bytes += LONG_BODY_BYTES;
+        self.long_bodies.push_mut(PendingBytes::default()).grow_to(LONG_BODY_BYTES);
         true
     }
 }
@@ -95,7 +95,7 @@ impl MemoryShare {
         let totals = AllowanceTotals {
             by_job: BTreeMap::new(),
             requests: 0,
-            long_bodies: 0,
+            long_bodies: Vec::new(),
             bytes: 0,
             waiting_bytes: 0,
         };
@@ -205,8 +205,7 @@ impl Drop for Allowance {
         }
 
         if self.stage == RequestStage::ReadingLongBody {
-            totals.long_bodies -= 1;
-            totals.bytes -= LONG_BODY_BYTES;
+            totals.long_bodies.pop();
             self.share.may_read.notify_one();
         }
         totals.requests -= 1;
@@ -319,6 +318,21 @@ mod tests {
 
             requests.truncate(1);
             assert!(runtime().block_on(requests[0].extend()));
+        });
+    }
+
+    #[test]
+    fn a_long_body_takes_its_room_before_it_has_arrived() {
+        static SHARE: MemoryShare = MemoryShare::new();
+        let mut requests = start_all(&SHARE, "report");
+
+        room::with_source(full, || {
+            let before = room::left(Need::Work);
+            assert!(runtime().block_on(requests[0].extend()));
+            assert_eq!(room::left(Need::Work), before - LONG_BODY_BYTES);
+
+            requests.clear();
+            assert_eq!(room::left(Need::Work), before);
         });
     }
 
