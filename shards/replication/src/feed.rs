@@ -258,10 +258,11 @@ impl Feed {
     fn in_flight(&self, cx: &Context, sent: Offset) -> u64 {
         match (&self.resync, self.confirmed) {
             (Some(resync), _) => self.resync_in_flight(resync),
-            (None, Some(confirmed)) => {
+            (None, Some(confirmed)) if cx.log.can_resume(confirmed) => {
                 cx.log.bytes_after(confirmed).saturating_sub(cx.log.bytes_after(sent))
             }
-            (None, None) => WINDOW_BYTES,
+            // The backlog no longer tells how much the follower holds without having stored it.
+            (None, _) => WINDOW_BYTES,
         }
     }
 }

@@ -56,6 +56,8 @@ pub(super) struct Process {
     pub(super) has_slow_command: bool,
     /// What the node's memory has left; `None` while that is ample.
     pub(super) room: Option<crate::NodeRoom>,
+    /// The offset beyond which the node confirms nothing, as with a full disk.
+    pub(super) stuck_at: Option<Offset>,
     /// Number of executed commands whose clients were disconnected without a reply.
     pub(super) dropped_replies: usize,
     store: Store,
@@ -102,6 +104,7 @@ impl Process {
             is_proxied: false,
             has_slow_command: false,
             room: None,
+            stuck_at: None,
             dropped_replies: 0,
             store: Store::new(StoreConfig { databases: 1, seed, stats: Default::default() }),
             mode: None,
@@ -287,9 +290,10 @@ impl Process {
         let offset = |end: usize| -> Option<Offset> {
             disk.checkpoint.anchor()?.offset_at(Position(end as u64))
         };
+        let stored = offset(if always { disk.synced } else { disk.journal.len() });
         let local = LocalState {
             mode: self.mode,
-            confirmed: offset(if always { disk.synced } else { disk.journal.len() }),
+            confirmed: self.stuck_at.or(stored),
             durable: offset(disk.synced),
             health: self.health,
             disk: self.disk_latency,

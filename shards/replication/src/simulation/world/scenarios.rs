@@ -400,6 +400,33 @@ fn removals_pass_the_writes_that_wait_for_a_faulted_replica() {
 }
 
 #[test]
+fn a_replica_that_confirms_nothing_gets_no_more_than_a_window() {
+    let mut world = World::formed(2, Acknowledge::Replicas, 3);
+    let stuck_at = world.replicator(1).progress().offset;
+
+    world.machines[1].unhealthy_until = usize::MAX;
+    let replica = world.machines[1].process.as_mut().unwrap();
+    replica.health = Health::Faulted;
+    replica.stuck_at = stuck_at;
+    let stored_batches = world.machines[1].disk.journal.len();
+
+    // The backlog must move past the stuck offset, and then as far again.
+    for element in 0..4_000 {
+        let Machine { process, disk, .. } = &mut world.machines[0];
+        let process = process.as_mut().unwrap();
+        process.execute(disk, &world.checker, 0, Some(1_000_000 + element)).unwrap();
+
+        if element % 10 == 0 {
+            world.run_for(false, STEP);
+        }
+    }
+
+    let received = &world.machines[1].disk.journal[stored_batches..];
+    let received_bytes: usize = received.iter().map(Vec::len).sum();
+    assert!((1..=crate::feed::WINDOW_BYTES).contains(&(received_bytes as u64)), "{received_bytes}");
+}
+
+#[test]
 fn a_listed_replica_without_a_copy_can_give_up_its_resync() {
     let mut world = World::with_faulted_needed_replica();
     assert!(world.replicator(1).has_listed_copy());
