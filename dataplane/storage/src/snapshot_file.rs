@@ -223,6 +223,13 @@ pub(super) fn remove_outdated<D: Disk>(disk: &D, dir: &Path) -> io::Result<()> {
     remove_before(disk, dir, newest)
 }
 
+/// Removes the snapshots that were never published. None may be in progress.
+pub(super) fn remove_unfinished<D: Disk>(disk: &D, dir: &Path) -> io::Result<()> {
+    let paths = disk.list(dir)?.into_iter().map(|name| dir.join(name));
+
+    paths.filter(|path| *path == unfinished(path)).try_for_each(|path| disk.remove(&path))
+}
+
 /// Path of a snapshot.
 pub(super) fn path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number:010}"))

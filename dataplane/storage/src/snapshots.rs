@@ -296,6 +296,8 @@ pub fn start<D: Disk + Sync>(
 }
 
 fn run<D: Disk>(mut taker: SnapshotTaker<D>, requests: &flume::Receiver<Ask>, now: fn() -> UnixMs) {
+    taker.remove_unfinished();
+
     let mut awaited = Awaited::Request;
     loop {
         taker.remove_outdated();

@@ -489,6 +489,14 @@ fn a_disk_is_full(driver: &str) {
             .is_ok_and(|reply| reply.is_some_and(|it| it.text().starts_with("MISCONF")))
     });
     assert_eq!(node.client().call("GET before").text(), "x");
+
+    assert!(other.call("SAVE").is_error());
+    let snapshots = dir.join("data/snapshots");
+    eventually("the failed snapshot is removed", TIMEOUT, || {
+        let mut files = fs::read_dir(&snapshots).expect("the snapshots").flatten();
+        files.all(|file| file.path().extension().is_none())
+    });
+
     disk.free();
     eventually("writes are taken", TIMEOUT, || node.client().call("SET small y") == Value::ok());
 }

@@ -20,7 +20,7 @@ use crate::directory::SNAPSHOTS;
 use crate::disk::{Disk, is_shortage};
 use crate::log_thread::JournalHandle;
 use crate::port::{JournalState, Wake};
-use crate::snapshot_file::{FinishedSnapshot, SnapshotWriter, remove_outdated};
+use crate::snapshot_file::{FinishedSnapshot, SnapshotWriter, remove_outdated, remove_unfinished};
 
 /// A buffer that a long element has enlarged beyond this is freed, not reused.
 const MAX_KEPT_CHUNK_BYTES: usize = 512 << 10;
@@ -113,6 +113,13 @@ impl<D: Disk> SnapshotTaker<D> {
             && let Err(error) = remove_outdated(self.bulk.disk(), &self.place.root.join(SNAPSHOTS))
         {
             tracing::warn!(target: LOG_TARGET, %error, "cannot remove an outdated snapshot");
+        }
+    }
+
+    /// Removes the files of snapshots that have failed, since they may be what fills the disk.
+    pub(super) fn remove_unfinished(&self) {
+        if let Err(error) = remove_unfinished(self.bulk.disk(), &self.place.root.join(SNAPSHOTS)) {
+            tracing::warn!(target: LOG_TARGET, %error, "cannot remove an unfinished snapshot");
         }
     }
 
@@ -237,6 +244,9 @@ impl<D: Disk> SnapshotTaker<D> {
 
     fn end(&mut self, stored: io::Result<u64>, now: UnixMs) -> (Phase<D>, Awaited) {
         self.is_postponed = stored.as_ref().is_err_and(is_shortage);
+        if stored.is_err() && !self.is_postponed {
+            self.remove_unfinished();
+        }
 
         let number = self.snapshots.started.load(Ordering::Relaxed);
         self.snapshots.persistence.end(stored.is_ok().then_some(number), now);
