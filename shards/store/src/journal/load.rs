@@ -211,7 +211,7 @@ impl Loader {
                 self.apply(store, &record, key, at, now)?;
                 // Snapshots, which have no position, delete nothing.
                 if at.is_some() {
-                    store.release_if_filling();
+                    store.release_between_records();
                 }
             }
         }

@@ -23,6 +23,26 @@ fn loader() -> Loader {
     Loader::new(SlotId::new(0).unwrap()..=SlotId::LAST)
 }
 
+#[test]
+fn deleted_values_do_not_add_up_within_a_batch() {
+    const VALUE_BYTES: usize = 2 << 20;
+
+    let key = b"bits";
+    let slot = base::slot::slot_of(key);
+    let mut batch = Vec::new();
+    for _ in 0..20 {
+        for offset in [VALUE_BYTES as u32 / 4, VALUE_BYTES as u32] {
+            Record::Written { db: DB, slot, key, offset, bytes: b"1" }.encode(&mut batch);
+        }
+        Record::Removed { db: DB, slot, key }.encode(&mut batch);
+    }
+
+    let mut store = store();
+    loader().batch(&mut store, Position(1), &batch, NOW).unwrap();
+
+    assert!(store.memory_waiting() <= 2 * VALUE_BYTES, "{} bytes", store.memory_waiting());
+}
+
 #[derive(Clone, Debug)]
 struct Op {
     kind: u8,

@@ -210,6 +210,17 @@ impl Store {
         while self.memory.is_filling() && self.release(STEP_BYTES) {}
     }
 
+    /// Returns as much freed memory to the system as has been taken since, between two records of a
+    /// batch. A replica cannot refuse a transaction that creates and deletes far more than fits.
+    #[inline]
+    pub(crate) fn release_between_records(&mut self) {
+        if self.memory.is_filling() {
+            self.release_if_filling();
+        } else if self.memory.waiting() > STEP_BYTES {
+            self.release(0);
+        }
+    }
+
     /// Schedules the removal of a key, or of a field of it, that expires at `deadline`. A write that
     /// only postpones a deadline need not call this.
     pub(in crate::store) fn schedule_expiry(&mut self, db: DbId, key: KeyHash, deadline: UnixMs) {

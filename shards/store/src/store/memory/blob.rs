@@ -368,7 +368,8 @@ impl Blob {
     ) -> Result<Option<usize>, OutOfMemory> {
         let Some(body) = self.body.exclusive() else { return Ok(None) };
         let old_footprint = body.storage.footprint();
-        let len = body.storage.len().max(offset + bytes.len());
+        let old_len = body.storage.len();
+        let len = old_len.max(offset + bytes.len());
         if len > body.storage.room() {
             memory.ask()?;
             let old_heap_bytes = body.storage.heap_bytes();
@@ -378,7 +379,7 @@ impl Blob {
         pace::copy(&mut body.storage.resize(len)[offset..offset + bytes.len()], bytes);
         memory.grow(body.storage.footprint());
         memory.shrink(old_footprint);
-        memory.take(bytes.len());
+        memory.take(bytes.len().max(len - old_len));
         self.len = len as u32;
         Ok(Some(len))
     }
