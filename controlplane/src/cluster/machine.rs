@@ -2,6 +2,7 @@
 //! placement of cache replicas.
 
 use std::collections::BTreeSet;
+use std::io::{self, BufRead};
 use std::sync::Arc;
 
 use base::pairing::{Pairing, PairingProposal};
@@ -241,6 +242,14 @@ impl ConfigMachine {
         Some(state)
     }
 
+    /// Whether a snapshot that begins with `head` has the revision of the already loaded documents.
+    fn has_served_revision(&self, head: &[u8]) -> bool {
+        let Some(served) = &self.served else { return false };
+        let revision = format!(r#"{{"revision":{},"#, served.state.revision());
+
+        head.strip_prefix(BEGIN).is_some_and(|rest| rest.starts_with(revision.as_bytes()))
+    }
+
     fn run_encoded(&mut self, command: &[u8]) -> Response {
         serde_json::from_slice(command).map_or(Response::Unknown, |command| self.run(command))
     }
@@ -346,6 +355,23 @@ impl StateMachine for ConfigMachine {
         self.watched.send_replace(self.state.clone());
         Ok(())
     }
+
+    fn restore_in_place(&mut self, snapshot: &mut dyn BufRead) -> io::Result<()> {
+        // Such a snapshot takes no memory besides its bytes, since it shares the loaded documents.
+        if self.has_served_revision(snapshot.fill_buf()?) {
+            let mut bytes = Vec::new();
+            snapshot.read_to_end(&mut bytes)?;
+
+            let invalid = |reason| io::Error::new(io::ErrorKind::InvalidData, reason);
+            return self.restore(&bytes).map_err(invalid);
+        }
+
+        // The node has checked its room for the documents, but not for a copy of the snapshot.
+        self.served = None;
+        self.state = serde_json::from_reader(snapshot)?;
+        self.watched.send_replace(self.state.clone());
+        Ok(())
+    }
 }
 
 #[cfg(test)]
@@ -389,7 +415,21 @@ mod tests {
             machine.served = Some(before());
             machine.restore(&snapshot).expect("its own");
             assert_eq!(machine.state.configuration, written.configuration);
+
+            let (mut machine, published) = ConfigMachine::new(Some(before()));
+            assert_eq!(machine.has_served_revision(&snapshot), is_known);
+            machine.restore_in_place(&mut &snapshot[..]).expect("its own");
+            assert_eq!(published.borrow().configuration, written.configuration);
         }
         std::fs::remove_file(file).expect("removed");
+    }
+
+    #[test]
+    fn a_restore_in_place_decodes_while_it_reads() {
+        let snapshot = [BEGIN, b"damaged", &[b' '; 1_000]].concat();
+        let mut unread = &snapshot[..];
+
+        assert!(ConfigMachine::new(None).0.restore_in_place(&mut unread).is_err());
+        assert!(unread.len() >= 1_000, "the whole snapshot was buffered");
     }
 }
