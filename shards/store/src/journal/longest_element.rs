@@ -57,7 +57,10 @@ impl LongestElement {
 
     /// How many elements one record may hold now, from 1 to `max`. They share the key's name.
     pub(crate) fn affordable_items(&self, max: usize) -> usize {
-        affordable_copies(self.element_bytes(), max)
+        // A step needs no room. With one short element in each, a scan would take minutes.
+        let within_step = self.items_within(room::STEP_BYTES).min(max);
+
+        affordable_copies(self.element_bytes(), max).max(within_step)
     }
 
     /// How many elements certainly fit into `bytes` or into a sliver of the room, but at least one.
@@ -124,6 +127,20 @@ mod tests {
 
         longest.complete_snapshot();
         assert_eq!(longest.element_bytes(), 500);
+    }
+
+    #[test]
+    fn a_record_holds_a_step_of_elements_without_any_room() {
+        let source = || {
+            Some(room::Room { free: 0, unit: 2 << 20, has_mostly_keys: true, kept_for_copies: 0 })
+        };
+        let items = |element_bytes| {
+            let longest = LongestElement::new();
+            longest.note(element_bytes);
+            room::with_source(source, || longest.affordable_items(512))
+        };
+
+        assert_eq!([0, 1 << 10, 1 << 20].map(items), [512, 64, 1]);
     }
 
     #[test]
