@@ -354,6 +354,7 @@ impl Reload {
         self.serve_next(read.served)?;
         // The generation is now visible, even if the remaining steps fail.
         self.stats.load(generation, read.source);
+        documents::configuration::rebuild::note_served(&read.summary);
         self.names.retain(&wanted);
         self.upstream_certificates.follow(read.backend_tls);
         self.inputs = read.inputs;

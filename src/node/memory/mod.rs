@@ -12,6 +12,7 @@ use base::room::{AMPLE_BYTES, Need, Room};
 use controlplane::stats::Usage;
 use dataplane::publish::Publisher;
 use dataplane::shard::{MemoryLimits, ShardHandle};
+use documents::configuration::rebuild;
 use driver::{Owner, Waker};
 use host_info::memory::MemoryReading;
 use jobs::TASK_MEMORY;
@@ -202,6 +203,7 @@ impl Watch {
             let kept = policy::room_for_copies(longest, key_shards, reading.limit)
                 .max(policy::room_for_removal(longest_name, reading.limit))
                 + policy::room_for_clients(self.clients(), reading.limit)
+                + policy::room_for_rebuild(rebuild::needed_bytes() as u64, reading.limit)
                 + jobs::room_for_responses()
                 + store::Catalog::room_for_copies(catalog_bytes) as u64
                 + self.task_reserve.follow(

@@ -136,6 +136,12 @@ pub(super) fn room_for_removal(longest_name: u64, limit: u64) -> u64 {
     (copies * longest_name).saturating_sub(Room::unit_of(limit))
 }
 
+/// The further bytes that keys and caches must leave free of `limit`, so that a change of the
+/// configuration can take `rebuild_bytes`.
+pub(super) fn room_for_rebuild(rebuild_bytes: u64, limit: u64) -> u64 {
+    rebuild_bytes.saturating_sub(Room::unit_of(limit))
+}
+
 /// The bytes that keys and caches must leave free of `limit` for idle clients, which may all become active
 /// at once.
 pub(super) fn room_for_clients(clients: u64, limit: u64) -> u64 {

@@ -109,6 +109,7 @@ impl Prepared {
             secure: sockets.admin_tls,
             health: sockets.health,
         };
+        documents::configuration::rebuild::note_served(&loaded.summary);
         let config = ConfigSetup {
             options: options.clone(),
             compiler,

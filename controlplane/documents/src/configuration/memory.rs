@@ -28,6 +28,11 @@ pub(crate) struct NoRoom {
 }
 
 impl NoRoom {
+    /// The error for a change whose [rebuild](super::rebuild) of all tables needs `bytes`.
+    pub(super) fn to_rebuild(bytes: usize) -> Self {
+        Self { bytes, advice: "each change rebuilds all routes, so delete some keys first" }
+    }
+
     /// The same error for a file whose unchanged documents would have to be parsed as well.
     pub(super) fn for_whole_file(self) -> Self {
         let advice = "the file must be parsed whole, since it repeats a document or cannot be split \

@@ -16,6 +16,7 @@ mod memory;
 pub(crate) mod php_site;
 pub mod plan;
 pub(crate) mod proxy_flag;
+pub mod rebuild;
 mod recorded;
 mod restore_pages;
 mod state;

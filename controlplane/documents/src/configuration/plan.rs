@@ -8,6 +8,8 @@ use std::collections::{BTreeSet, HashMap};
 use crate::compile::Conflict;
 use crate::configuration::compiler::Compiler;
 use crate::configuration::load::{Rejected, finish};
+use crate::configuration::memory::NoRoom;
+use crate::configuration::rebuild::Rebuild;
 use crate::configuration::unchanged::Submitted;
 use crate::configuration::{ConfigState, DocumentChange, memory};
 use crate::resources::listed::{MASK, has_mask};
@@ -252,6 +254,14 @@ fn check_result(
             return Err(PlanError::Conflict(text));
         }
     }
+
+    let only_deletes = changes.iter().all(|change| change.text.is_none());
+    let before = state.documents().others().count();
+    let rebuild = Rebuild::new(before, documents.others().count(), only_deletes);
+    if !rebuild.fits() {
+        return Err(PlanError::Conflict(NoRoom::to_rebuild(rebuild.bytes).to_string()));
+    }
+
     compiler.check(&documents).map_err(|errors| PlanError::Wrong(whole(errors)))
 }
 
