@@ -11,6 +11,7 @@ use super::context::Context;
 use super::log::{LogPosition, Offset};
 use super::message::{Ack, Body, ResyncChunk, ResyncProgress, ResyncStart};
 use super::read_lease::GrantedLease;
+use super::unconfirmed::UnconfirmedBlocks;
 use super::{LEASE, Mutant, millis};
 
 /// Maximum unconfirmed bytes in flight to one follower.
@@ -52,6 +53,7 @@ pub(super) struct Feed {
     progress_at: Nanos,
     /// The offset of the last batch sent to the follower; `None` while nothing is being sent.
     sent: Option<Offset>,
+    unconfirmed: UnconfirmedBlocks,
     resync: Option<OutgoingResync>,
     /// While a follower is becoming in sync: the offset of the log's end when client replies began
     /// to wait for its acknowledgements. Earlier replies did not wait for it, so it must reach this
@@ -69,6 +71,7 @@ impl Feed {
             confirmed: None,
             progress_at: now,
             sent: None,
+            unconfirmed: UnconfirmedBlocks::default(),
             resync: None,
             joining_at: None,
             read_lease: GrantedLease::default(),
@@ -92,6 +95,7 @@ impl Feed {
             self.resync = None;
         }
         self.confirmed = self.confirmed.max(confirmed);
+        self.unconfirmed.confirm(self.confirmed.unwrap_or(0));
         (self.ack, self.last_contact, self.is_fresh) = (ack, cx.now, true);
     }
 
@@ -182,6 +186,7 @@ impl Feed {
             return self.ack.health.can_replicate();
         };
         self.sent = Some(position.offset);
+        self.unconfirmed.truncate(position.offset);
         cx.counters.partial_resyncs += 1;
         false
     }
@@ -190,6 +195,7 @@ impl Feed {
         let position = cx.log.tail();
         cx.send(to, Body::Resync(ResyncStart { id, seed: cx.seed, position }));
         cx.counters.full_resyncs += 1;
+        self.unconfirmed = UnconfirmedBlocks::default();
         let queue = VecDeque::new();
         self.resync =
             Some(OutgoingResync { id, queue, queued_bytes: 0, sent_bytes: 0, sent_width: 0 });
@@ -240,8 +246,9 @@ impl Feed {
                 continue;
             }
             let Some((previous, block)) = cx.log.block_after(sent) else { break };
-            if let Some(resync) = &mut self.resync {
-                resync.sent_bytes += block.memory();
+            match &mut self.resync {
+                Some(resync) => resync.sent_bytes += block.memory(),
+                None => self.unconfirmed.push(&block),
             }
             sent = block.last();
             cx.send(to, Body::Batches(previous, block));
@@ -258,11 +265,14 @@ impl Feed {
     fn in_flight(&self, cx: &Context, sent: Offset) -> u64 {
         match (&self.resync, self.confirmed) {
             (Some(resync), _) => self.resync_in_flight(resync),
-            (None, Some(confirmed)) if cx.log.can_resume(confirmed) => {
-                cx.log.bytes_after(confirmed).saturating_sub(cx.log.bytes_after(sent))
+            (None, Some(confirmed)) => {
+                // An earlier primary may have sent some of them.
+                let in_backlog =
+                    cx.log.bytes_after(confirmed).saturating_sub(cx.log.bytes_after(sent));
+
+                in_backlog.max(self.unconfirmed.bytes())
             }
-            // The backlog no longer tells how much the follower holds without having stored it.
-            (None, _) => WINDOW_BYTES,
+            (None, None) => WINDOW_BYTES,
         }
     }
 }

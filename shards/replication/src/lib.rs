@@ -34,6 +34,7 @@ mod simulation;
 mod spare;
 pub mod standby;
 mod topology;
+mod unconfirmed;
 pub mod verification;
 mod wire;
 
