@@ -51,8 +51,7 @@ pub(super) struct MemoryShare {
 struct AllowanceTotals {
     by_job: BTreeMap<JobName, usize>,
     requests: usize,
-    /// The room of each long body. Other threads must see it, since bodies arrive in bursts.
-    long_bodies: Vec<PendingBytes>,
+    long_bodies: usize,
     bytes: usize,
     waiting_bytes: usize,
 }
@@ -79,13 +78,14 @@ impl AllowanceTotals {
         true
     }
 
-    /// Counts a long body, unless it must wait. One always has room.
-    fn try_read_long_body(&mut self) -> bool {
-        if !self.long_bodies.is_empty() && !room::has(Need::Work, self.bytes + LONG_BODY_BYTES) {
+    /// Counts a long body and sets its `unread` bytes, unless it must wait. One always has room.
+    fn try_read_long_body(&mut self, unread: &mut PendingBytes) -> bool {
+        if self.long_bodies > 0 && !room::has(Need::Work, self.bytes + LONG_BODY_BYTES) {
             return false;
         }
 
-        self.long_bodies.push_mut(PendingBytes::default()).grow_to(LONG_BODY_BYTES);
+        self.long_bodies += 1;
+        unread.grow_to(LONG_BODY_BYTES);
         true
     }
 }
@@ -95,7 +95,7 @@ impl MemoryShare {
         let totals = AllowanceTotals {
             by_job: BTreeMap::new(),
             requests: 0,
-            long_bodies: Vec::new(),
+            long_bodies: 0,
             bytes: 0,
             waiting_bytes: 0,
         };
@@ -125,6 +125,7 @@ impl MemoryShare {
             job,
             text_bytes,
             stage: RequestStage::Waiting { held_bytes },
+            unread: PendingBytes::default(),
         })
     }
 
@@ -163,6 +164,9 @@ pub(super) struct Allowance {
     job: JobName,
     text_bytes: usize,
     stage: RequestStage,
+    /// The room of a long body that is not used yet. Other threads must see it, since bodies arrive in
+    /// bursts.
+    unread: PendingBytes,
 }
 
 impl Allowance {
@@ -179,14 +183,21 @@ impl Allowance {
         share.may_poll.notify_one();
     }
 
-    /// Whether more than [`SHORT_BODY_BYTES`] of the response may be stored. Waits a moment for room.
-    pub(super) async fn extend(&mut self) -> bool {
+    /// Whether `bytes` beyond the [`SHORT_BODY_BYTES`] of the response may be stored. Waits a moment
+    /// for room.
+    pub(super) async fn extend(&mut self, bytes: usize) -> bool {
         let share = self.share;
-        let turn = share.wait_until(&share.may_read, AllowanceTotals::try_read_long_body);
 
-        if self.stage == RequestStage::Started && timeout(MAX_DELAY, turn).await.is_ok() {
-            self.stage = RequestStage::ReadingLongBody;
+        if self.stage == RequestStage::Started {
+            let turn = share
+                .wait_until(&share.may_read, |totals| totals.try_read_long_body(&mut self.unread));
+
+            if timeout(MAX_DELAY, turn).await.is_ok() {
+                self.stage = RequestStage::ReadingLongBody;
+            }
         }
+
+        drop(self.unread.split_off(bytes));
         self.stage == RequestStage::ReadingLongBody
     }
 
@@ -205,7 +216,7 @@ impl Drop for Allowance {
         }
 
         if self.stage == RequestStage::ReadingLongBody {
-            totals.long_bodies.pop();
+            totals.long_bodies -= 1;
             self.share.may_read.notify_one();
         }
         totals.requests -= 1;
@@ -313,11 +324,11 @@ mod tests {
         let mut requests = start_all(&SHARE, "report");
 
         room::with_source(exhausted, || {
-            assert!(runtime().block_on(requests[1].extend()));
-            assert!(!runtime().block_on(requests[0].extend()));
+            assert!(runtime().block_on(requests[1].extend(0)));
+            assert!(!runtime().block_on(requests[0].extend(0)));
 
             requests.truncate(1);
-            assert!(runtime().block_on(requests[0].extend()));
+            assert!(runtime().block_on(requests[0].extend(0)));
         });
     }
 
@@ -328,8 +339,11 @@ mod tests {
 
         room::with_source(full, || {
             let before = room::left(Need::Work);
-            assert!(runtime().block_on(requests[0].extend()));
+            assert!(runtime().block_on(requests[0].extend(0)));
             assert_eq!(room::left(Need::Work), before - LONG_BODY_BYTES);
+
+            assert!(runtime().block_on(requests[0].extend(1_000)));
+            assert_eq!(room::left(Need::Work), before - LONG_BODY_BYTES + 1_000);
 
             requests.clear();
             assert_eq!(room::left(Need::Work), before);

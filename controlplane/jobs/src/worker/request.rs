@@ -133,7 +133,7 @@ async fn exchange(
 
                 body_bytes += chunk.len();
                 let is_stored = body_bytes <= SHORT_BODY_BYTES
-                    || left_out == 0 && allowance.extend().await && output.has_room().await;
+                    || left_out == 0 && allowance.extend(chunk.len()).await && output.has_room().await;
 
                 if is_stored { output.write(&chunk) } else { left_out += chunk.len() }
             }
