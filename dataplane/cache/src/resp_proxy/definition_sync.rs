@@ -161,7 +161,12 @@ impl PeerProgress {
             Node::Remote(_) => definitions.merge_request(&self.confirmed),
         };
         self.has_stamped_old_changes |= update.is_none();
-        let Some((request, versions)) = update else { return };
+        let Some((request, versions)) = update else {
+            if node == Node::Local && definitions.has_unstamped_changes() {
+                self.retry_later(cx.now.mono); // the node lacks room for a script
+            }
+            return;
+        };
         let link = links.shared(cx, node, LinkRole::Definitions);
         match link.is_some_and(|link| links.send(link, &request, 1, Requester::Definitions(node))) {
             true => self.in_flight = Some(versions),

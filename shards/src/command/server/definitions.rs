@@ -150,6 +150,11 @@ impl<'a> SharedDefinitions<'a> {
         request(b"STAMP", entries.filter(fits))
     }
 
+    /// Whether a local change still has no stamp.
+    pub fn has_unstamped_changes(self) -> bool {
+        self.ids().iter().any(|(section, name)| self.has_local_change(*section, name))
+    }
+
     /// Builds the `CL.DEFINE MERGE` request that sends another primary the ACL users, function
     /// libraries and scripts whose current versions are not in `confirmed`. Returns it with those
     /// versions, or `None` if there are none.
