@@ -67,7 +67,8 @@ unsafe impl GlobalAlloc for Allocator {
     }
 }
 
-/// Whether `block` ends with a page. In a heap it never does, since it ends with the header of the next.
+/// Whether `block` ends with a page. In a heap of glibc it never does, since it ends with the header of
+/// the next. A wrong answer only costs a copy.
 ///
 /// # Safety
 /// `block` is a live allocation of [`System`].
