@@ -518,7 +518,7 @@ fn create(
     let new = AtomicFile::create_at(path.with_extension("new"), &path, PRIVATE)?;
     let file = new.file();
 
-    let zeros = vec![0; writeback::CHECKED_BYTES];
+    let zeros = vec![0; writeback::MIN_CHECKED_BYTES];
     for at in (0..length).step_by(zeros.len()) {
         file.write_all_at(&zeros[..zeros.len().min(length - at)], at as u64)?;
         writeback::throttle(file, zeros.len());

@@ -4,17 +4,17 @@
 //! the file system then needs a page of its own.
 
 use std::cell::Cell;
-use std::os::fd::AsFd;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::OnceLock;
-use std::time::{Duration, Instant};
 
-use rustix::fs::{Advice, OFlags, fadvise, fcntl_getfl};
+use rustix::fs::{FileType, OFlags, fcntl_getfl, fstat};
 
-/// The bytes that a thread writes between two checks.
-pub const CHECKED_BYTES: usize = 256 << 10;
-/// The longest wait after one write. The pages may belong to a stalled disk that this writer does not use.
-const MAX_WAIT: Duration = Duration::from_secs(1);
-const POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// The least bytes that a thread writes between two readings.
+pub const MIN_CHECKED_BYTES: usize = 256 << 10;
+/// With more room, a thread writes the capacity divided by this between two readings.
+const CHECKS_PER_CAPACITY: u64 = 64;
 
 /// Measures the container's page cache. `None` if writers need not wait.
 pub type Gauge = fn() -> Option<PageCache>;
@@ -22,18 +22,17 @@ pub type Gauge = fn() -> Option<PageCache>;
 static GAUGE: OnceLock<Gauge> = OnceLock::new();
 
 thread_local! {
-    static UNCHECKED_BYTES: Cell<usize> = const { Cell::new(0) };
+    /// The bytes that this thread may write until its next reading.
+    static CREDIT: Cell<usize> = const { Cell::new(MIN_CHECKED_BYTES) };
 }
 
-/// The pages of a container's files that the kernel cannot drop yet, in bytes.
+/// The page cache of a container, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct PageCache {
-    /// The memory that the container's processes leave for the page cache.
+    /// The memory that the container's processes leave for it.
     pub capacity: u64,
-    /// The pages that are waiting to be written.
-    pub dirty: u64,
-    /// The pages that the disk is writing.
-    pub writeback: u64,
+    /// The pages that the kernel cannot drop until the disk has written them.
+    pub unwritten: u64,
 }
 
 /// Installs the gauge of the whole process. Later calls have no effect.
@@ -41,71 +40,65 @@ pub fn set_gauge(gauge: Gauge) {
     let _ = GAUGE.set(gauge);
 }
 
-/// Reports a write of `bytes` to `file`, and waits for the disk if too many pages are unwritten.
+/// Reports a write of `bytes` to `file`. Waits until the disk has that file, if half of the page cache
+/// is unwritten.
 pub fn throttle(file: impl AsFd, bytes: usize) {
-    let Some(gauge) = GAUGE.get() else { return };
-
-    UNCHECKED_BYTES.update(|unchecked| unchecked + bytes);
-    if UNCHECKED_BYTES.get() >= CHECKED_BYTES {
-        UNCHECKED_BYTES.set(0);
-        wait_for_disk(file, gauge);
+    if GAUGE.get().is_some_and(|gauge| must_wait(bytes, gauge)) {
+        // The writer's own sync reports any error.
+        let _ = write_back(file.as_fd());
     }
 }
 
-fn wait_for_disk(file: impl AsFd, mut gauge: impl FnMut() -> Option<PageCache>) {
-    if gauge().is_none_or(|cache| cache.dirty + cache.writeback <= cache.capacity / 2) {
-        return;
+fn must_wait(bytes: usize, gauge: impl FnOnce() -> Option<PageCache>) -> bool {
+    CREDIT.update(|credit| credit.saturating_sub(bytes));
+    if CREDIT.get() > 0 {
+        return false;
     }
 
-    if fcntl_getfl(&file).is_ok_and(|flags| flags.contains(OFlags::DIRECT)) {
-        return;
+    let cache = gauge();
+    let share = cache.map_or(0, |cache| cache.capacity / CHECKS_PER_CAPACITY);
+    CREDIT.set(MIN_CHECKED_BYTES.max(share as usize));
+
+    cache.is_some_and(|cache| cache.unwritten > cache.capacity / 2)
+}
+
+/// Syncs `file` if its writes pass through the page cache, and returns whether they do.
+fn write_back(file: BorrowedFd<'_>) -> io::Result<bool> {
+    let is_regular = FileType::from_raw_mode(fstat(file)?.st_mode).is_file();
+    if !is_regular || fcntl_getfl(file)?.contains(OFlags::DIRECT) {
+        return Ok(false);
     }
 
-    // This starts the file's writeback. A sync would also consume the error that a later one must report.
-    if fadvise(file, 0, None, Advice::DontNeed).is_err() {
-        return;
-    }
-
-    // Dirty pages of other files can stay for half a minute, so they are no reason to wait.
-    let deadline = Instant::now() + MAX_WAIT;
-    while gauge().is_some_and(|cache| cache.writeback > cache.capacity / 4)
-        && Instant::now() < deadline
-    {
-        std::thread::sleep(POLL_INTERVAL);
-    }
+    // The kernel reports a failed write once to each open file, and the writer must still get it.
+    File::open(format!("/proc/self/fd/{}", file.as_raw_fd()))?.sync_data()?;
+    Ok(true)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::fs::File;
-
     use super::*;
 
-    /// The number of readings that a writer takes, if they show these dirty pages and writeback.
-    fn readings(file: impl AsFd, states: &[[u64; 2]]) -> usize {
-        let mut taken = 0;
+    const MIB: u64 = 1 << 20;
 
-        wait_for_disk(file, || {
-            let [dirty, writeback] = states[taken];
-            taken += 1;
-            Some(PageCache { capacity: 100, dirty, writeback })
-        });
-        taken
+    #[test]
+    fn a_writer_waits_once_half_of_the_page_cache_is_unwritten() {
+        let waits = |bytes: u64, unwritten| {
+            must_wait(bytes as usize, || Some(PageCache { capacity: 64 * MIB, unwritten }))
+        };
+
+        assert!(!waits(MIB, 32 * MIB));
+        assert!(!waits(MIB / 2, 33 * MIB), "the reading is still valid");
+        assert!(waits(MIB / 2, 33 * MIB));
     }
 
     #[test]
-    fn a_writer_waits_for_the_disk_once_half_of_the_page_cache_is_unwritten() {
-        let file = File::open(concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml")).unwrap();
+    fn a_nameless_file_is_written_back_and_a_pipe_is_not() {
+        let path = std::env::temp_dir().join(format!("corelane-writeback-{}", std::process::id()));
+        let file = File::create(&path).unwrap();
+        std::fs::remove_file(path).unwrap();
+        let (_reader, pipe) = io::pipe().unwrap();
 
-        assert_eq!(readings(&file, &[[10, 40]]), 1);
-        assert_eq!(readings(&file, &[[20, 40], [0, 60], [0, 25]]), 3);
-        assert_eq!(readings(&file, &[[90, 0], [90, 0]]), 2, "the pages of other files");
-    }
-
-    #[test]
-    fn the_writer_of_a_pipe_never_waits() {
-        let (_reader, writer) = std::io::pipe().unwrap();
-
-        assert_eq!(readings(&writer, &[[0, 90]]), 1);
+        assert!(write_back(file.as_fd()).unwrap());
+        assert!(!write_back(pipe.as_fd()).unwrap());
     }
 }

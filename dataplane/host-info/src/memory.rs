@@ -33,17 +33,8 @@ pub struct MemoryReading {
     pub own: u64,
     /// The buffers of the cgroup's sockets, if they count against the limit.
     pub sockets: Option<u64>,
-    /// The cgroup's unwritten pages, if the kernel does not limit them.
-    pub unwritten: Option<UnwrittenPages>,
-}
-
-/// The pages of files that the kernel cannot drop yet, in bytes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct UnwrittenPages {
-    /// The pages that are waiting to be written.
-    pub dirty: u64,
-    /// The pages that the disk is writing.
-    pub writeback: u64,
+    /// The cgroup's pages that are dirty or being written, if the kernel does not limit them.
+    pub unwritten: Option<u64>,
 }
 
 impl MemoryReading {
@@ -96,7 +87,7 @@ struct GroupFiles {
 struct GroupUse {
     total: u64,
     sockets: u64,
-    unwritten: Option<UnwrittenPages>,
+    unwritten: Option<u64>,
 }
 
 impl MemoryGauge {
@@ -244,8 +235,7 @@ impl GroupFiles {
             let max_kernel = limit / MAX_KERNEL_DIVISOR + crate::descriptors::peak() * SOCKET_BYTES;
 
             let total = (anonymous + shared).max(own) + kernel.min(max_kernel);
-            let unwritten = Some(UnwrittenPages { dirty, writeback });
-            return Some(GroupUse { total, sockets: 0, unwritten });
+            return Some(GroupUse { total, sockets: 0, unwritten: Some(dirty + writeback) });
         }
 
         let names = ["sock", "active_file", "inactive_file", "slab_reclaimable"];
@@ -356,7 +346,7 @@ mod tests {
         ];
         let files = group("v1", &files);
 
-        let unwritten = Some(UnwrittenPages { dirty: 30, writeback: 50 });
+        let unwritten = Some(80);
         assert_eq!(files.used(1_000, 0), Some(GroupUse { total: 520, sockets: 0, unwritten }));
         assert_eq!(files.free_swap(1_000, 900), 150);
     }

@@ -8,7 +8,7 @@ use std::time::Instant;
 use atomic_file::writeback::{self, PageCache};
 use base::room::{self, AMPLE_BYTES, Room};
 use driver::net::buffer_limits;
-use host_info::memory::{MemoryGauge, MemoryReading, UnwrittenPages};
+use host_info::memory::{MemoryGauge, MemoryReading};
 
 /// The fastest growth of one shard.
 const BYTES_PER_NANOSECOND: u64 = 8;
@@ -90,9 +90,9 @@ impl RoomSource {
     /// The unwritten pages now, if the kernel does not limit them.
     fn page_cache(&self) -> Option<PageCache> {
         let reading = self.gauge.read()?;
-        let UnwrittenPages { dirty, writeback } = reading.unwritten?;
+        let capacity = reading.limit.saturating_sub(reading.used);
 
-        Some(PageCache { capacity: reading.limit.saturating_sub(reading.used), dirty, writeback })
+        Some(PageCache { capacity, unwritten: reading.unwritten? })
     }
 
     /// Takes a new reading if the shards could have used up `margin` bytes since the latest one.
