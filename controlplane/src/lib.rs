@@ -13,6 +13,7 @@ pub mod bench_support;
 pub mod cluster;
 pub mod mesh;
 pub mod placement;
+mod response;
 mod service;
 pub mod table;
 

@@ -15,9 +15,10 @@ use super::request_body::MAX_CONTROL_BYTES;
 use super::routes::{QueryPairs, Refused, Routes, json_text, rejection, response};
 use crate::admin::Role;
 use crate::api::{
-    ApplyRequest, AuditLog, Changes, DeleteRequest, DocumentList, MembersRequest, Process,
-    RollbackRequest,
+    ApplyRequest, AuditLog, Changes, DeleteRequest, DocumentList, History, MembersRequest, Process,
+    RollbackRequest, Status,
 };
+use crate::response::ResponseBuffer;
 use crate::service::ControlPlane;
 
 /// Long-poll timeout of `/api/v1/changes`.
@@ -53,21 +54,23 @@ fn add_configuration_routes(routes: Routes) -> Routes {
         ("name", "Of this name.", false),
     ];
     let problems = [("problems", "With `true`, also list the problems of all nodes.", false)];
+    let revisions = "The last revisions, the newest first.";
+    let entries = "Who has changed what, the newest first.";
+    let without_secrets = "Documents, without their secrets.";
+
     routes
-        .read("/api/v1/status", "Which configuration nodes serve.", &problems, |control, query| {
-            let has_problems = query.get("problems").is_some_and(|value| value != "false");
-            Ok(if has_problems { control.status_with_problems() } else { control.status() })
-        })
+        .read_encoded::<Status>(
+            "/api/v1/status",
+            "Which configuration nodes serve.",
+            &problems,
+            status,
+        )
         .read("/api/v1/process", "The process of this node.", &[], |_, _| {
             Ok(Process { pid: std::process::id() })
         })
-        .read("/api/v1/history", "The last revisions, the newest first.", &[], |control, _| {
-            Ok(control.history())
-        })
-        .read("/api/v1/audit", "Who has changed what, the newest first.", &[], |control, _| {
-            Ok(AuditLog { entries: control.audit() })
-        })
-        .read("/api/v1/documents", "Documents, without their secrets.", &parts, documents)
+        .read_encoded::<History>("/api/v1/history", revisions, &[], |it, _| Ok(it.history()?))
+        .read_encoded::<AuditLog>("/api/v1/audit", entries, &[], |it, _| Ok(it.audit()?))
+        .read_encoded::<DocumentList>("/api/v1/documents", without_secrets, &parts, documents)
         .change(
             "/api/v1/apply",
             "Add documents, or change them.",
@@ -152,7 +155,7 @@ fn add_cluster_routes(routes: Routes) -> Routes {
         .read("/api/v1/instances", "The instances of services.", &[], |control, _| {
             Ok(control.instances())
         })
-        .transfer("/api/v1/cluster/backup", "All of the control state.", |it, by, (): &()| {
+        .export("/api/v1/cluster/backup", "All of the control state.", |it, by, (): &()| {
             it.backup(by)
         })
         .transfer("/api/v1/cluster/restore", "Begin with a backup.", |it, by, request| {
@@ -202,17 +205,34 @@ fn add_token_routes(routes: Routes) -> Routes {
         )
 }
 
-fn documents(control: &Arc<ControlPlane>, query: &QueryPairs) -> Result<DocumentList, Refused> {
+/// Never asks for room: the status names the holder of a full node's memory, and precedes each deletion.
+fn status(control: &Arc<ControlPlane>, query: &QueryPairs) -> Result<Vec<u8>, Refused> {
+    let has_problems = query.get("problems").is_some_and(|value| value != "false");
+    let status = if has_problems { control.status_with_problems() } else { control.status() };
+
+    Ok(json_text(&status).into())
+}
+
+fn documents(control: &Arc<ControlPlane>, query: &QueryPairs) -> Result<Vec<u8>, Refused> {
     let kind = query.get("kind").map(|word| {
         find_kind(word).ok_or_else(|| rejection(StatusCode::NOT_FOUND, unknown_kind(word)))
     });
     let kind = kind.transpose()?;
     let is = |field: &str, value: &str| query.get(field).is_none_or(|wanted| wanted == value);
-    Ok(control.documents(|key| {
+    let listing = control.documents(|key| {
         kind.is_none_or(|kind| key.kind == kind)
             && is("namespace", &key.namespace)
             && is("name", &key.name)
-    }))
+    })?;
+
+    let mut buffer = ResponseBuffer::default();
+    buffer.begin_list(&listing.empty)?;
+    for item in listing.items {
+        buffer.element(&item?)?;
+    }
+    buffer.end_list(&[])?;
+
+    Ok(buffer.finish_line())
 }
 
 async fn changes(
@@ -229,10 +249,14 @@ async fn changes(
     }
     response(move || {
         let wrong = |_| rejection(StatusCode::BAD_REQUEST, "after: expected a revision".into());
-        let changes = control.changes(after.map_err(wrong)?);
-        changes
-            .map(|changes| json_text(&changes))
-            .map_err(|reason| rejection(StatusCode::GONE, reason))
+        let after = after.map_err(wrong)?;
+        let gone = || {
+            let reason =
+                format!("what came after revision {after} is not known: read all documents again");
+            rejection(StatusCode::GONE, reason)
+        };
+
+        control.changes(after)?.ok_or_else(gone)
     })
     .await
 }

@@ -16,7 +16,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::loaded::Route;
-use super::routes::{Parameter, QueryPairs, Refused, Routes, json_text, rejection, response};
+use super::routes::{
+    Parameter, QueryPairs, Refused, Routes, json_if_room, json_text, rejection, response,
+};
 use super::{Role, Source, Visitor};
 pub use crate::service::Search;
 use crate::service::{ControlPlane, SlowCommands};
@@ -95,7 +97,7 @@ pub(super) fn add_routes(routes: Routes) -> Routes {
                         format!("the history has no revision {revision}"),
                     )
                 };
-                control.revision_diff(revision).ok_or_else(unknown)
+                control.revision_diff(revision)?.ok_or_else(unknown)
             },
         )
         .read(
@@ -107,7 +109,7 @@ pub(super) fn add_routes(routes: Routes) -> Routes {
                     find_kind(word)
                         .ok_or_else(|| rejection(StatusCode::NOT_FOUND, unknown_kind(word)))
                 });
-                Ok(control.search_documents(kind.transpose()?, &search(query)?))
+                Ok(control.search_documents(kind.transpose()?, &search(query)?)?)
             },
         );
     let page = [TEXT, OFFSET, LIMIT];
@@ -138,10 +140,10 @@ pub(super) fn router(source: Arc<dyn Source>, control: Arc<ControlPlane>) -> Rou
         response(move || Ok(json_text(&User { name: visitor.writer.name, role })))
     };
     let routes = move |Query(query): Query<QueryPairs>| {
-        response(move || Ok(json_text(&source.search_routes(&search(&query)?))))
+        response(move || json_if_room(&source.search_routes(&search(&query)?)))
     };
     let slow_commands = move |Extension(visitor): Extension<Visitor>| {
-        response(move || Ok(json_text(&control.slow_commands(visitor.role >= Some(Role::Write)))))
+        response(move || json_if_room(&control.slow_commands(visitor.role >= Some(Role::Write))))
     };
     Router::new()
         .route(USER, get(user))
@@ -170,7 +172,7 @@ async fn search_jobs(
                 jobs.search(JobSearch { text, condition, order, offset, limit, after }).await
             }
         };
-        page.map(|page| json_text(&page)).map_err(job_error)
+        json_if_room(&page.map_err(job_error)?)
     };
     let page = page.await;
     response(|| page).await
@@ -189,7 +191,7 @@ async fn job_graph(
     let graph = async {
         let job = query.get("job").ok_or_else(|| missing("job"))?;
         let run = number(&query, "run")?;
-        jobs.graph(job, run).await.map(|graph| json_text(&graph)).map_err(job_error)
+        json_if_room(&jobs.graph(job, run).await.map_err(job_error)?)
     };
     let graph = graph.await;
     response(|| graph).await

@@ -168,9 +168,10 @@ pub fn router(proxy: Arc<dyn ExplainsRequests>) -> Router {
                 explained.map_err(|it| rejection(StatusCode::BAD_REQUEST, it.to_string()))?;
             if !explained.backends.is_empty() {
                 let kinds = ["AuthPolicy", "AccessPolicy", "RateLimitPolicy"];
-                explained.add_sidecar_policies(
-                    &control.documents(|key| kinds.contains(&&*key.kind)).items,
-                );
+                let listing = control.documents(|key| kinds.contains(&&*key.kind))?;
+                let policies = listing.items.collect::<Result<Vec<_>, _>>()?;
+
+                explained.add_sidecar_policies(&policies);
             }
             Ok(json_text(&explained))
         })

@@ -20,8 +20,9 @@ use jobs::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::job_lists::{MAX_PAGE_SIZE, all_jobs, all_runs, fetch_page};
 use super::request_body::ask_for_room;
-use super::routes::{Parameter, Routes};
+use super::routes::{Parameter, Routes, json_response};
 use super::{Role, Visitor};
 use crate::api::AdminToken;
 use crate::service::ControlPlane;
@@ -40,7 +41,6 @@ pub(super) const IDEMPOTENCY_HEADER: Parameter = (
     false,
 );
 const MAX_KEY_BYTES: usize = 255;
-const MAX_PAGE_SIZE: usize = 1_000;
 
 #[derive(Deserialize)]
 struct JobQuery {
@@ -169,16 +169,16 @@ async fn list(State(api): State<Arc<Api>>, JobsQuery(query): JobsQuery<JobQuery>
     let page = match query {
         JobQuery { job: Some(job), .. } => api.jobs.one_job(&job).await.map(|jobs| (None, jobs)),
         JobQuery { after: None, limit: None, .. } => {
-            return match api.jobs.all_jobs(&list).await {
-                Ok(text) => ([(header::CONTENT_TYPE, "application/json")], text).into_response(),
-                Err(refused) => answered(Err::<(), _>(refused)),
-            };
+            return answered_with_json(all_jobs(&api.jobs, &list).await);
         }
         JobQuery { after, limit, .. } => {
             let page = async {
                 let limit = page_size(limit, 0)?;
-                let jobs = api.jobs.job_page(after, limit).await?;
-                Ok((jobs.last().filter(|_| jobs.len() == limit).map(|job| job.name.clone()), jobs))
+                let fetched =
+                    fetch_page(limit, |limit| api.jobs.job_page(after.clone(), limit)).await?;
+
+                let last = fetched.page.last().filter(|_| fetched.page.len() == fetched.limit);
+                Ok((last.map(|job| job.name.clone()), fetched.page))
             };
             page.await
         }
@@ -193,15 +193,15 @@ async fn runs(
 ) -> Response {
     let RunQuery { job, run, graph, state, before, limit } = query;
     if run.or(graph).or(before).is_none() && state.is_none() && limit.is_none() {
-        let runs = api.jobs.runs(job).await;
-        return answered(runs.map(|runs| RunList::unpaged(runs, api.jobs.staleness())));
+        return answered_with_json(all_runs(&api.jobs, job).await);
     }
     let page = async {
         if let Some(state) = state.as_ref().filter(|state| !is_run_state(state)) {
             return Err(bad_request(format!("state: no run can be '{}'", state.escape_debug())));
         }
         let filter = RunFilter { job, run, graph, state, before, limit: page_size(limit, 1)? };
-        let mut page = api.jobs.run_page(filter).await?;
+        let fetch = |limit| api.jobs.run_page(RunFilter { limit, ..filter.clone() });
+        let mut page = fetch_page(filter.limit, fetch).await?.page;
 
         if run.is_some()
             && visitor.role >= Some(Role::Write)
@@ -396,6 +396,10 @@ pub(super) fn answered(response: Result<impl Serialize, JobError>) -> Response {
             rejection(StatusCode::from_u16(status).unwrap_or(StatusCode::CONFLICT), message)
         }
     }
+}
+
+fn answered_with_json(response: Result<Vec<u8>, JobError>) -> Response {
+    response.map_or_else(|error| answered(Err::<(), _>(error)), json_response)
 }
 
 pub(super) fn rejection(status: StatusCode, message: String) -> Response {

@@ -10,17 +10,23 @@ use axum::extract::RawQuery;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use base::room::{self, AMPLE_BYTES, Need};
 use documents::resources::listed::masked;
 use schemars::JsonSchema;
-use serde::Serialize;
-use serde_json::{Value, json};
+use serde::{Serialize, Serializer};
+use serde_json::json;
 
 use super::Source;
-use crate::service::LoadedDocuments;
+use crate::response::{Growth, NoRoom, ResponseBuffer};
+use crate::service::{LoadedDocuments, Search};
 use crate::table::table;
 
 /// Row limit of `/routes`. A configuration may have a million routes.
 pub const MAX_ROUTES: usize = 10_000;
+/// Number of rows from which the size of `/routes` is estimated.
+const SAMPLED_ROUTES: usize = 16;
+/// The memory of a [`Route`] and its row in a table, as a multiple of its JSON.
+const ROUTE_EXPANSION: usize = 5;
 
 /// The active routing table.
 #[derive(Clone, Debug, Serialize)]
@@ -143,19 +149,47 @@ enum Form {
 
 pub(super) fn router(source: Arc<dyn Source>) -> Router {
     let documents = source.clone();
-    let config = move |form| match form {
-        Form::Text => documents_text(&documents.documents()),
-        Form::Json => documents_json(&documents.documents()),
+    let config = move |form| {
+        let loaded = documents.documents();
+        let mut growth = Growth::default();
+        growth.add(loaded.index_bytes())?;
+
+        match form {
+            Form::Text => documents_text(&loaded),
+            Form::Json => documents_json(&loaded),
+        }
     };
-    let routes = move |form| match form {
-        Form::Text => routes_text(&source.routes()),
-        Form::Json => json_text(&json!(source.routes())),
+    let routes = move |form| {
+        let mut growth = Growth::default();
+        growth.add(route_list_bytes(&*source))?;
+
+        let list = source.routes();
+        match form {
+            Form::Text => routes_text(&list, growth).map(String::into_bytes),
+            Form::Json => {
+                drop(growth);
+                routes_json(&list)
+            }
+        }
     };
     Router::new().route("/config", page(config)).route("/routes", page(routes))
 }
 
+/// Estimates the memory of [`Source::routes`] and of their table. 0 if the node has ample room.
+fn route_list_bytes(source: &dyn Source) -> usize {
+    if room::left(Need::Work) as u64 > AMPLE_BYTES {
+        return 0;
+    }
+
+    let sample = source.search_routes(&Search { limit: SAMPLED_ROUTES, ..Search::default() });
+    let sample_bytes = serde_json::to_vec(&sample.routes).map_or(0, |text| text.len());
+    let sampled = sample.total.clamp(1, SAMPLED_ROUTES);
+
+    ROUTE_EXPANSION * sample_bytes / sampled * sample.total.min(MAX_ROUTES)
+}
+
 fn page(
-    write: impl Fn(Form) -> String + Clone + Send + Sync + 'static,
+    write: impl Fn(Form) -> Result<Vec<u8>, NoRoom> + Clone + Send + Sync + 'static,
 ) -> axum::routing::MethodRouter {
     get(move |RawQuery(query): RawQuery, headers: HeaderMap| async move {
         let form = match form(query.as_deref(), &headers) {
@@ -164,7 +198,8 @@ fn page(
         };
         // Rendering a large configuration is slow and must not delay health checks.
         match tokio::task::spawn_blocking(move || write(form)).await {
-            Ok(text) => response(form, text),
+            Ok(Ok(text)) => response(form, text),
+            Ok(Err(error)) => (StatusCode::TOO_MANY_REQUESTS, format!("{error}\n")).into_response(),
             Err(error) => {
                 tracing::error!(%error, "a page of the admin port has failed");
                 StatusCode::INTERNAL_SERVER_ERROR.into_response()
@@ -173,7 +208,7 @@ fn page(
     })
 }
 
-fn response(form: Form, text: String) -> Response {
+fn response(form: Form, text: Vec<u8>) -> Response {
     let kind = match form {
         Form::Text => "text/plain; charset=utf-8",
         Form::Json => "application/json",
@@ -195,41 +230,79 @@ fn form(query: Option<&str>, headers: &HeaderMap) -> Result<Form, &'static str> 
     Ok(if wants_json { Form::Json } else { Form::Text })
 }
 
-fn json_text(value: &Value) -> String {
-    format!("{value:#}\n")
+/// Serializes as a list whose elements exist one at a time.
+struct Elements<F>(F);
+
+impl<F: Fn() -> I, I: Iterator<Item: Serialize>> Serialize for Elements<F> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.0())
+    }
 }
 
-fn documents_json(loaded: &LoadedDocuments) -> String {
-    let documents = loaded
-        .iter()
-        .map(|listed| json!({"source": listed.source.to_string(), "document": listed.document()}));
-    let documents: Vec<Value> = documents.collect();
-    json_text(&json!({"generation": loaded.generation, "documents": documents}))
+fn documents_json(loaded: &LoadedDocuments) -> Result<Vec<u8>, NoRoom> {
+    #[derive(Serialize)]
+    struct Page<L> {
+        documents: L,
+        generation: u64,
+    }
+
+    let documents = Elements(|| {
+        loaded.iter().map(|it| json!({"source": it.source.to_string(), "document": it.document()}))
+    });
+    ResponseBuffer::pretty_json(&Page { documents, generation: loaded.generation })
+}
+
+fn routes_json(list: &RouteList) -> Result<Vec<u8>, NoRoom> {
+    #[derive(Serialize)]
+    struct Page<L> {
+        generation: u64,
+        omitted: usize,
+        routes: L,
+    }
+
+    // A `Value` sorts the fields by name.
+    let routes = Elements(|| list.routes.iter().map(|route| json!(route)));
+    ResponseBuffer::pretty_json(&Page {
+        generation: list.generation,
+        omitted: list.omitted,
+        routes,
+    })
 }
 
 /// Renders the documents as a YAML file that is loadable except for its masked secrets.
-fn documents_text(loaded: &LoadedDocuments) -> String {
+fn documents_text(loaded: &LoadedDocuments) -> Result<Vec<u8>, NoRoom> {
     let documents = loaded.iter();
-    let mut text =
-        format!("# configuration {}, documents: {}\n", loaded.generation, documents.len());
+    let head = format!("# configuration {}, documents: {}", loaded.generation, documents.len());
+
+    let mut buffer = ResponseBuffer::default();
+    buffer.append(head.as_bytes())?;
+
     for (n, listed) in documents.enumerate() {
         let document = listed.document();
         // JSON is valid YAML, so it serves as the fallback.
         let yaml = serde_saphyr::to_string(&document).unwrap_or_else(|_| document.to_string());
         let end = if n == 0 { "" } else { "---\n" };
-        // Writing to a string cannot fail.
-        let _ = writeln!(text, "{end}# {}\n{}", listed.source, yaml.trim_end());
+
+        buffer.append(format!("\n{end}# {}\n{}", listed.source, yaml.trim_end()).as_bytes())?;
     }
-    text
+    Ok(buffer.finish_line())
 }
 
-fn routes_text(list: &RouteList) -> String {
+/// The size of the table of `rows` without its last column. One long cell widens all rows.
+fn padded_bytes(rows: &[Vec<String>]) -> usize {
+    let columns = rows.first().map_or(0, |head| head.len() - 1);
+    let width = |column: usize| rows.iter().map(|row| row[column].len()).max().unwrap_or(0);
+
+    rows.len() * (0..columns).map(width).sum::<usize>()
+}
+
+fn routes_text(list: &RouteList, mut growth: Growth) -> Result<String, NoRoom> {
     if list.routes.is_empty() {
-        return format!(
+        return Ok(format!(
             "configuration {}: no routes; add them with `corelane apply FILE`, or start the node \
              with --proxy http://ADDRESS:PORT or --config FILE\n",
             list.generation
-        );
+        ));
     }
     let head = ["LISTENER", "HOST", "PATH", "MATCH", "LIMITS", "BACKEND", "ENDPOINTS"];
     let mut rows = vec![head.map(str::to_owned).to_vec()];
@@ -243,6 +316,8 @@ fn routes_text(list: &RouteList) -> String {
             rows.push(cells.iter().cloned().chain(["none".into(), "-".into()]).collect());
         }
     }
+
+    growth.add(padded_bytes(&rows))?;
     let mut text = table(&rows);
     // Writing to a string cannot fail.
     if list.omitted > 0 {
@@ -263,7 +338,7 @@ fn routes_text(list: &RouteList) -> String {
             let _ = writeln!(text, "{address}: the last {failures} {requests} failed ({failure})");
         }
     }
-    text
+    Ok(text)
 }
 
 /// Replaces an empty table cell with a dash.

@@ -13,6 +13,7 @@ pub mod explain;
 pub mod exposition;
 mod health;
 pub mod inspect;
+mod job_lists;
 mod job_warnings;
 mod jobs;
 pub mod limits;
@@ -33,6 +34,7 @@ mod tasks;
 use std::io;
 use std::net::TcpListener;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use axum::Extension;
@@ -41,6 +43,7 @@ use axum::http::{StatusCode, header};
 use axum::middleware::from_fn_with_state;
 use axum::response::IntoResponse;
 use axum::routing::get;
+use base::room;
 use tokio::sync::watch;
 
 pub use access::{Access, Role};
@@ -49,6 +52,7 @@ pub use jobs::router as jobs_router;
 use loaded::RouteList;
 pub use secure::{TlsSource, serve as serve_tls};
 
+use crate::response::NoRoom;
 use crate::service::{ControlPlane, LoadedDocuments};
 
 /// The node state that the admin port exposes. The binary implements it over the data path.
@@ -96,6 +100,9 @@ pub struct AdminListeners {
 
 /// How long open connections are still served once the admin port accepts no new ones.
 const CLOSE_DELAY: Duration = Duration::from_secs(2);
+
+/// Size up to which the metrics page needs no room.
+const SHORT_METRICS_BYTES: usize = 512 << 10;
 
 /// Controls the admin port's thread.
 #[derive(Debug, Default)]
@@ -171,6 +178,8 @@ fn router(source: Arc<dyn Source>, control: Arc<ControlPlane>) -> Router {
     let (loaded, problems) = (source.clone(), problem_metrics::ProblemMetrics::default());
     let readiness = readiness::router(&source, &control);
     let browse = browse::router(source.clone(), control.clone());
+    let last_metrics_bytes = Arc::new(AtomicUsize::new(0));
+
     Router::new()
         .route("/healthz", get(|| async { "ok\n" }))
         .merge(readiness)
@@ -179,8 +188,17 @@ fn router(source: Arc<dyn Source>, control: Arc<ControlPlane>) -> Router {
             get(move || async move {
                 let kind = [(header::CONTENT_TYPE, exposition::CONTENT_TYPE)];
                 let problems = problems.render(&control).await;
-                (kind, source.metrics() + &control_metrics::render(&control) + &problems)
-                    .into_response()
+
+                // A full node must stay observable, so only a page that endangers it is rejected.
+                // This thread builds one page at a time.
+                let bytes = last_metrics_bytes.load(Relaxed);
+                if bytes > SHORT_METRICS_BYTES && !room::leaves_last_unit(bytes) {
+                    return (StatusCode::TOO_MANY_REQUESTS, format!("{NoRoom}\n")).into_response();
+                }
+
+                let page = source.metrics() + &control_metrics::render(&control) + &problems;
+                last_metrics_bytes.store(page.len(), Relaxed);
+                (kind, page).into_response()
             }),
         )
         .merge(loaded::router(loaded))

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use axum::body::Bytes;
+use axum::body::{Body, Bytes};
 use axum::extract::{Query, State};
 use axum::http::{StatusCode, header};
 use axum::middleware::from_fn;
@@ -22,6 +22,7 @@ use super::openapi::{OpenApi, Operation};
 use super::request_body::ask_for_control_room;
 use crate::admin::{Role, Visitor};
 use crate::api::Rejection;
+use crate::response::{NoRoom, ResponseBuffer};
 use crate::service::{ControlPlane, WriteError};
 
 /// The query parameters of a request.
@@ -33,6 +34,8 @@ type Control = State<Arc<ControlPlane>>;
 type Read<A> = fn(&Arc<ControlPlane>, &QueryPairs) -> Result<A, Refused>;
 /// Handler of a mutating request.
 type Write<R, A> = fn(&Arc<ControlPlane>, &Writer, &R) -> Result<A, WriteError>;
+/// Writes the body of a response.
+type Encode<A> = fn(&A) -> Result<Vec<u8>, Refused>;
 /// Access check of a POST route.
 type Check = fn(&ControlPlane, &Visitor, Role) -> Result<(), Refused>;
 
@@ -57,7 +60,23 @@ impl Routes {
     ) -> Self {
         self.describe::<(), A>(path, "get", summary, parameters, Role::Read);
         let handler = get(move |State(control): Control, Query(query): Query<QueryPairs>| {
-            response(move || read(&control, &query).map(|found| json_text(&found)))
+            response(move || json_if_room(&read(&control, &query)?))
+        });
+        self.router = self.router.route(path, handler);
+        self
+    }
+
+    /// Adds a read-only GET route whose handler writes the JSON of an `A` itself.
+    pub(crate) fn read_encoded<A: JsonSchema>(
+        mut self,
+        path: &str,
+        summary: &str,
+        parameters: &[Parameter],
+        read: Read<Vec<u8>>,
+    ) -> Self {
+        self.describe::<(), A>(path, "get", summary, parameters, Role::Read);
+        let handler = get(move |State(control): Control, Query(query): Query<QueryPairs>| {
+            response(move || read(&control, &query))
         });
         self.router = self.router.route(path, handler);
         self
@@ -76,7 +95,7 @@ impl Routes {
         A: Serialize + JsonSchema + 'static,
     {
         self.describe::<R, A>(path, "post", summary, &[], role);
-        self.post(path, check_writer, role, move |_| role, write)
+        self.post(path, check_writer, role, move |_| role, write, json_of_change)
     }
 
     /// Adds a POST route of a backup or a restore. It requires the role `admin`, and also works on a
@@ -89,7 +108,19 @@ impl Routes {
         self.describe::<R, A>(path, "post", summary, &[], Role::Admin);
 
         let check: Check = |_, visitor, needed| check_role(visitor, needed);
-        self.post(path, check, Role::Admin, |_| Role::Admin, write)
+        self.post(path, check, Role::Admin, |_| Role::Admin, write, json_of_change)
+    }
+
+    /// Like [`Self::transfer`], for a route that only reads, and so may be rejected for lack of room.
+    pub(crate) fn export<R, A>(mut self, path: &str, summary: &str, read: Write<R, A>) -> Self
+    where
+        R: DeserializeOwned + JsonSchema + Send + 'static,
+        A: Serialize + JsonSchema + 'static,
+    {
+        self.describe::<R, A>(path, "post", summary, &[], Role::Admin);
+
+        let check: Check = |_, visitor, needed| check_role(visitor, needed);
+        self.post(path, check, Role::Admin, |_| Role::Admin, read, json_if_room)
     }
 
     /// Adds a POST route that changes documents. It requires the role `write`, or `read` for a dry
@@ -112,7 +143,7 @@ impl Routes {
             "Needs the role `write`, and with `dryRun` the role `read`.",
         );
         let role = move |request: &R| if is_dry_run(request) { Role::Read } else { Role::Write };
-        self.post(path, check_writer, Role::Read, role, write)
+        self.post(path, check_writer, Role::Read, role, write, json_of_change)
     }
 
     /// Adds a POST route. The client must have the role `least` before the body is parsed, and then
@@ -124,6 +155,7 @@ impl Routes {
         least: Role,
         needed: impl Fn(&R) -> Role + Clone + Send + Sync + 'static,
         write: Write<R, A>,
+        encode: Encode<A>,
     ) -> Self
     where
         R: DeserializeOwned + Send + 'static,
@@ -140,7 +172,7 @@ impl Routes {
                     })?;
                     check(&control, &visitor, needed(&request))?;
                     let written = write(&control, &visitor.writer, &request).map_err(explained)?;
-                    Ok(json_text(&written))
+                    encode(&written)
                 })
             };
         self.router =
@@ -169,8 +201,8 @@ impl Routes {
 
 /// Runs a handler on a blocking thread, so that compiling or waiting for other nodes does not stall
 /// health checks and metrics.
-pub(crate) async fn response(
-    work: impl FnOnce() -> Result<String, Refused> + Send + 'static,
+pub(crate) async fn response<B: Into<Body> + Send + 'static>(
+    work: impl FnOnce() -> Result<B, Refused> + Send + 'static,
 ) -> Response {
     let refused = match tokio::task::spawn_blocking(work).await {
         Ok(Ok(text)) => return json_response(text),
@@ -187,10 +219,27 @@ pub(super) fn error_response(refused: &Refused) -> Response {
     (refused.0, json_response(json_text(&refused.1))).into_response()
 }
 
-fn json_response(text: String) -> Response {
-    ([(header::CONTENT_TYPE, "application/json")], text).into_response()
+pub(super) fn json_response(text: impl Into<Body>) -> Response {
+    ([(header::CONTENT_TYPE, "application/json")], text.into()).into_response()
 }
 
+impl From<NoRoom> for Refused {
+    fn from(error: NoRoom) -> Self {
+        rejection(StatusCode::TOO_MANY_REQUESTS, error.to_string())
+    }
+}
+
+/// Encodes a response whose size grows with what the node holds.
+pub(crate) fn json_if_room<A: Serialize>(value: &A) -> Result<Vec<u8>, Refused> {
+    Ok(ResponseBuffer::json(value)?)
+}
+
+/// Encodes the result of a change, which must not be reported as rejected once it has been made.
+fn json_of_change<A: Serialize>(value: &A) -> Result<Vec<u8>, Refused> {
+    Ok(json_text(value).into())
+}
+
+/// Encodes a response without asking for room. Its size must be bounded.
 pub(crate) fn json_text(value: &impl Serialize) -> String {
     // Cannot fail: all maps of the API types have string keys.
     serde_json::to_string(value).unwrap_or_default() + "\n"

@@ -13,13 +13,13 @@ pub const RESTORE_RUNS: &str = "/api/v1/cluster/restore/runs";
 
 pub(super) fn add_routes(routes: Routes) -> Routes {
     routes
-        .transfer(EXPORT_TASKS, "Export a page of the tasks.", |it, by, cursor| {
+        .export(EXPORT_TASKS, "Export a page of the tasks.", |it, by, cursor| {
             it.export_tasks(by, cursor)
         })
         .transfer(RESTORE_TASKS, "Restore the tasks of a backup.", |it, by, step| {
             it.restore_tasks(by, step)
         })
-        .transfer(
+        .export(
             EXPORT_RUNS,
             "Export the schedules of the jobs after one.",
             |it, _, job: &String| it.export_runs(job),

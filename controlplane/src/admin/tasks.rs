@@ -19,6 +19,7 @@ use jobs::{
 };
 use serde::Deserialize;
 
+use super::job_lists::fetch_page;
 use super::jobs::{
     IDEMPOTENCY_HEADER, JOBS, answered, bad_request, idempotency_key, page_size, read_body,
     require_level,
@@ -144,7 +145,9 @@ async fn list(
         let group = group.map_err(|error| bad_request(format!("state: {error}")))?;
         let limit = page_size(query.limit, 0)?;
 
-        jobs.task_page(TaskFilter { job, group, from: query.from, limit, with_bodies }).await
+        let filter =
+            |limit| TaskFilter { job: job.clone(), group, from: query.from, limit, with_bodies };
+        fetch_page(limit, |limit| jobs.task_page(filter(limit))).await.map(|fetched| fetched.page)
     };
     answered(page.await)
 }

@@ -12,6 +12,7 @@ use serde_json::Value;
 use super::ControlPlane;
 use super::views::action;
 use crate::api::Outcome;
+use crate::response::{Growth, NoRoom};
 
 /// Maximum number of changes that the list of revisions names for each revision.
 const LISTED_CHANGES: usize = 5;
@@ -107,12 +108,19 @@ impl RevisionSummary {
     }
 }
 
-fn parse(stored: Option<Stored>) -> Value {
-    stored.and_then(|stored| serde_json::from_str(&stored.text).ok()).unwrap_or_default()
+fn parse(stored: Option<Stored>, growth: &mut Growth) -> Result<Value, NoRoom> {
+    let Some(stored) = stored else { return Ok(Value::Null) };
+
+    growth.add_tree(&stored.text)?;
+    Ok(serde_json::from_str(&stored.text).unwrap_or_default())
 }
 
 impl ControlPlane {
-    pub(crate) fn search_documents(&self, kind: Option<&str>, search: &Search) -> DocumentPage {
+    pub(crate) fn search_documents(
+        &self,
+        kind: Option<&str>,
+        search: &Search,
+    ) -> Result<DocumentPage, NoRoom> {
         let mut page = DocumentPage::default();
         // Counts a document, and returns whether it is on the page.
         let mut count = |own_kind: &str, namespace: &str, name: &str| {
@@ -128,15 +136,19 @@ impl ControlPlane {
             is_match && search.includes(page.total - 1)
         };
         let mut items = Vec::new();
+        let mut growth = Growth::default();
         if self.read_only().is_some() {
             for listed in self.data_path.documents().iter() {
                 if let Some(key) =
                     listed.key().filter(|key| count(&key.kind, &key.namespace, &key.name))
                 {
-                    items.push(FoundDocument { key, revision: 0, document: listed.document() });
+                    let document = listed.document();
+
+                    growth.add_tree(&document.to_string())?;
+                    items.push(FoundDocument { key, revision: 0, document });
                 }
             }
-            return DocumentPage { items, ..page };
+            return Ok(DocumentPage { items, ..page });
         }
         let state = self.known();
         let documents = state.documents();
@@ -147,12 +159,12 @@ impl ControlPlane {
                 let key = Key { kind: kind.into(), namespace: namespace.into(), name: name.into() };
                 let stored = documents.get(&key);
                 let revision = stored.as_ref().map_or(0, |stored| stored.changed);
-                let mut document = parse(stored);
+                let mut document = parse(stored, &mut growth)?;
                 mask_document(&mut document);
                 items.push(FoundDocument { key, revision, document });
             }
         }
-        DocumentPage { items, ..page }
+        Ok(DocumentPage { items, ..page })
     }
 
     pub(crate) fn revisions(&self) -> RevisionList {
@@ -163,9 +175,11 @@ impl ControlPlane {
 
     /// Returns a revision with the old and new version of each changed document, or `None` if it is
     /// outside the history.
-    pub(crate) fn revision_diff(&self, number: u64) -> Option<RevisionSummary> {
+    pub(crate) fn revision_diff(&self, number: u64) -> Result<Option<RevisionSummary>, NoRoom> {
         let state = self.known();
-        let revision = state.history().find(|revision| revision.number == number)?;
+        let Some(revision) = state.history().find(|revision| revision.number == number) else {
+            return Ok(None);
+        };
         let mut summary = RevisionSummary::new(revision, MAX_DIFF_DOCUMENTS);
         // The history stores only former documents: the next change of a document has this result.
         let mut results: HashMap<Key, Option<Option<Stored>>> =
@@ -176,14 +190,17 @@ impl ControlPlane {
                 result.get_or_insert(change.before);
             }
         }
+
+        let mut growth = Growth::default();
         for (outcome, change) in summary.changes.iter_mut().zip(revision.changes.iter()) {
             let result = results.remove(&change.key).flatten();
-            let mut after = parse(result.unwrap_or_else(|| state.documents().get(&change.key)));
-            let mut before = parse(change.before);
+            let result = result.unwrap_or_else(|| state.documents().get(&change.key));
+            let mut after = parse(result, &mut growth)?;
+            let mut before = parse(change.before, &mut growth)?;
             mask_change(&mut before, &mut after);
             outcome.before = Some(before).filter(|document| !document.is_null());
             outcome.after = Some(after).filter(|document| !document.is_null());
         }
-        Some(summary)
+        Ok(Some(summary))
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use documents::ListedDocument;
 use documents::configuration::ConfigState;
 
+use super::views::BYTES_PER_KEY;
 use crate::mesh::ViewDocument;
 
 /// The documents of the active configuration.
@@ -35,6 +36,14 @@ impl Default for DocumentSource {
 }
 
 impl LoadedDocuments {
+    /// Estimates the memory that [`Self::iter`] takes to order the documents. Only jobs need new keys.
+    pub(crate) fn index_bytes(&self) -> usize {
+        let DocumentSource::Applied(state) = &self.source else { return 0 };
+        let documents = state.documents();
+
+        documents.len() * size_of::<(u64, usize)>() + documents.jobs().len() * BYTES_PER_KEY
+    }
+
     /// All documents, in the order of compilation.
     pub(crate) fn iter(&self) -> Box<dyn ExactSizeIterator<Item = ListedDocument> + '_> {
         let state = match &self.source {

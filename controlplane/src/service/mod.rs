@@ -326,8 +326,8 @@ impl ControlPlane {
             self.require_features(&changes, dry_run)?;
             let spec = placement::changed_spec(&state, &changes);
             let replication = self.plan_replication(spec, &state, &changes)?;
-            let outcome = |change| views::outcome(&state, change, mode == WriteMode::Preview);
-            let mut documents: Vec<Outcome> = changes.iter().map(outcome).collect();
+            let mut documents = views::outcomes(&state, &changes, mode == WriteMode::Preview)
+                .map_err(|error| WriteError::Refused(error.to_string()))?;
             let as_before =
                 |key| Outcome { key, action: Action::Unchanged, before: None, after: None };
             documents.extend(unchanged.into_iter().map(as_before));
@@ -511,8 +511,10 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use super::*;
-    use crate::api::AdminToken;
+    use crate::api::{AdminToken, AuditLog, Changes, History};
     use crate::cluster::Saved;
+    use crate::response::NoRoom;
+    use crate::response::tests::on_full_node;
     use base::file::{FileHeader, FileKind, NodeId, Position};
     use base::room::{self, Room};
     use base::time::UnixMs;
@@ -614,6 +616,63 @@ mod tests {
 
         node.jobs.close(|| false);
         node.release();
+        std::fs::remove_dir_all(path).unwrap();
+    }
+
+    #[test]
+    fn a_full_node_rejects_long_listings_and_previews_but_deletes() {
+        /// Checks that the text is what serde writes for the type.
+        fn decoded<T: serde::Serialize + serde::de::DeserializeOwned>(text: &[u8]) -> T {
+            let value = serde_json::from_slice(text).unwrap();
+
+            assert_eq!(serde_json::to_vec(&value).unwrap(), text.trim_ascii_end());
+            value
+        }
+
+        const SERVICES: usize = 1_000;
+        let path = std::env::temp_dir().join(format!("corelane-listings-{}", random()));
+        create_data_directory(&path);
+        let node = control(&path, PeerOptions::default());
+        let writer = Writer::default();
+
+        let service = |number| {
+            format!(
+                "---\napiVersion: v1\nkind: Service\nmetadata: {{name: s{number}}}\n\
+                 spec: {{ports: [{{port: 80}}]}}\n"
+            )
+        };
+        let file = SourceText { name: "a.yaml".into(), text: (0..SERVICES).map(service).collect() };
+        node.apply(&writer, &ApplyRequest { files: vec![file], dry_run: false }).unwrap();
+
+        let count = |prefix: &str| {
+            let listing = node.documents(|key| key.name.starts_with(prefix))?;
+            listing.items.collect::<Result<Vec<_>, _>>().map(|items| items.len())
+        };
+        let history: History = decoded(&node.history().unwrap());
+        let changes: Changes = decoded(&node.changes(0).unwrap().unwrap());
+        assert_eq!(history.revisions[0].changes.len(), SERVICES);
+        assert_eq!(changes.changes.len(), SERVICES);
+        assert_eq!(count("s"), Ok(SERVICES));
+
+        on_full_node(|| {
+            let page = Search { limit: 200, ..Search::default() };
+            let rollback = |dry_run| {
+                let request =
+                    RollbackRequest { revision: 0, expected_revision: None, force: false, dry_run };
+                node.rollback(&writer, &request)
+            };
+
+            assert_eq!(count("s99"), Ok(11));
+            assert_eq!(count("s9"), Err(NoRoom));
+            assert_eq!(node.history(), Err(NoRoom));
+            assert_eq!(node.changes(0), Err(NoRoom));
+            assert_eq!(node.search_documents(None, &page).unwrap_err(), NoRoom);
+            assert_eq!(node.revision_diff(1).unwrap_err(), NoRoom);
+            assert_eq!(decoded::<AuditLog>(&node.audit().unwrap()).entries.len(), 1);
+
+            assert_eq!(rollback(true).unwrap_err().to_string(), NoRoom.to_string());
+            assert_eq!(rollback(false).unwrap().documents.len(), SERVICES);
+        });
         std::fs::remove_dir_all(path).unwrap();
     }
 

@@ -3,108 +3,161 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use documents::configuration::{ConfigState, DocumentAfter, DocumentChange, Revision};
+use documents::configuration::{ConfigState, DocumentChange};
 use documents::resources::listed::{mask_change, mask_document};
-use documents::resources::{Key, Stored};
+use documents::resources::{JOB, Key, Stored};
 use serde_json::{Value, json};
 
 use super::ControlPlane;
 use crate::api::{
-    Action, AuditEntry, Changes, DocumentEvent, DocumentList, History, HistoryEntry, Item,
+    Action, AuditLog, Changes, DocumentEvent, DocumentList, History, HistoryEntry, Item,
     NodeStatus, Outcome, Status,
 };
 use crate::cluster::Cluster;
+use crate::response::{Growth, NoRoom, ResponseBuffer};
+
+/// A [`Key`] with its strings and its place in a list.
+pub(super) const BYTES_PER_KEY: usize = 256;
+
+/// A [`DocumentList`] whose items are built one at a time, since each takes many times its text.
+pub(crate) struct DocumentListing {
+    /// The list without its items.
+    pub(crate) empty: DocumentList,
+    /// The items, ordered by key.
+    pub(crate) items: Box<dyn Iterator<Item = Result<Item, NoRoom>>>,
+}
 
 impl ControlPlane {
     /// The documents whose key matches `wanted`, from this node's newest known revision.
-    pub(crate) fn documents(&self, wanted: impl Fn(&Key) -> bool) -> DocumentList {
+    pub(crate) fn documents(
+        &self,
+        wanted: impl Fn(&Key) -> bool,
+    ) -> Result<DocumentListing, NoRoom> {
         if self.read_only().is_some() {
             return self.documents_of_files(wanted);
         }
+
         let state = self.known();
         let (nodes, stale) = self.nodes();
         let times: HashMap<u64, u64> =
             state.history().map(|revision| (revision.number, revision.at_ms)).collect();
-        let item = |key: Arc<Key>| {
+
+        let mut growth = Growth::default();
+        let mut keys = Vec::new();
+        for key in state.documents().keys().filter(|key| wanted(key)) {
+            growth.add(BYTES_PER_KEY)?;
+            keys.push(key);
+        }
+        keys.sort_unstable(); // jobs may be in another order
+
+        let empty = DocumentList { revision: state.revision(), stale, items: Vec::new() };
+        let item = move |key: Arc<Key>| {
             let stored = state.documents().get(&key)?;
             let serving = nodes.iter().filter(|node| node.serves >= stored.changed).count();
-            Some(Item {
+
+            Some(growth.add_tree(&stored.text).map(|()| Item {
                 key: Key::clone(&key),
                 changed_at_ms: times.get(&stored.changed).copied(),
                 revision: stored.changed,
                 programmed: (serving, nodes.len()),
                 document: document_with_status(&stored, &nodes, serving),
-            })
+            }))
         };
-        let items = state.documents().keys().filter(|key| wanted(key)).filter_map(item);
-        let mut items: Vec<Item> = items.collect();
-        items.sort_by(|one, other| one.key.cmp(&other.key)); // jobs may be in another order
-        DocumentList { revision: state.revision(), stale, items }
+        Ok(DocumentListing { empty, items: Box::new(keys.into_iter().filter_map(item)) })
     }
 
     /// The documents whose key matches `wanted`, in a configuration from files or flags, which has
     /// no revisions.
-    fn documents_of_files(&self, wanted: impl Fn(&Key) -> bool) -> DocumentList {
+    fn documents_of_files(&self, wanted: impl Fn(&Key) -> bool) -> Result<DocumentListing, NoRoom> {
         let loaded = self.data_path.documents();
-        let item = |document: Value| {
-            let text =
-                |field: &Value| field.as_str().filter(|text| !text.is_empty()).map(str::to_owned);
-            let metadata = &document["metadata"];
-            let namespace = text(&metadata["namespace"]).unwrap_or_else(|| "default".into());
-            let (kind, name) = (text(&document["kind"])?, text(&metadata["name"])?);
-            let key = Key { kind, namespace, name };
-            let (changed_at_ms, revision, programmed) = (None, 0, (1, 1));
-            wanted(&key).then_some(Item { key, changed_at_ms, revision, programmed, document })
-        };
-        let mut items: Vec<Item> =
-            loaded.iter().filter_map(|listed| item(listed.document())).collect();
-        items.sort_by(|one, other| one.key.cmp(&other.key));
-        DocumentList { revision: 0, stale: None, items }
+
+        let mut growth = Growth::default();
+        let mut found = Vec::new();
+        for listed in loaded.iter() {
+            if let Some(key) = key_of(&listed.document()).filter(&wanted) {
+                growth.add(BYTES_PER_KEY)?;
+                found.push((key, listed));
+            }
+        }
+        found.sort_by(|one, other| one.0.cmp(&other.0));
+
+        let items = found.into_iter().map(move |(key, listed)| {
+            let document = listed.document();
+
+            growth.add_tree(&document.to_string())?;
+            Ok(Item { key, changed_at_ms: None, revision: 0, programmed: (1, 1), document })
+        });
+        let empty = DocumentList { revision: 0, stale: None, items: Vec::new() };
+        Ok(DocumentListing { empty, items: Box::new(items) })
     }
 
-    /// The audit log, newest entry first.
-    pub(crate) fn audit(&self) -> Vec<AuditEntry> {
+    /// The [`AuditLog`] in JSON.
+    pub(crate) fn audit(&self) -> Result<Vec<u8>, NoRoom> {
         // Entries that change no document create no revision, so only the Raft state has them.
         let state = self.cluster.get().map_or_else(|| self.known(), Cluster::newest);
-        state.audit().rev().cloned().collect()
+
+        let mut buffer = ResponseBuffer::default();
+        buffer.begin_list(&AuditLog { entries: Vec::new() })?;
+        for entry in state.audit().rev() {
+            buffer.element(entry)?;
+        }
+        buffer.end_list(&[])?;
+
+        Ok(buffer.finish_line())
     }
 
-    /// The document changes after revision `after`.
-    ///
-    /// # Errors
-    /// If the history no longer has that revision.
-    pub(crate) fn changes(&self, after: u64) -> Result<Changes, String> {
+    /// The [`Changes`] after revision `after` in JSON. `None` if the history no longer has that revision.
+    pub(crate) fn changes(&self, after: u64) -> Result<Option<Vec<u8>>, NoRoom> {
         let state = self.known();
-        let revision = state.revision();
-        let changes = state.changes_after(after).ok_or_else(|| {
-            format!("what came after revision {after} is not known: read all documents again")
-        })?;
-        let event = |it: DocumentAfter| DocumentEvent {
-            revision: it.revision,
-            key: it.key,
-            document: it.document.map(|stored| value(&stored.text)),
-        };
-        Ok(Changes { revision, changes: changes.into_iter().map(event).collect() })
+        if state.history().next().is_some_and(|oldest| after < oldest.number - 1) {
+            return Ok(None);
+        }
+
+        let mut growth = Growth::default();
+        growth.add(unpacked_bytes(&state, after))?;
+        let Some(changes) = state.changes_after(after) else { return Ok(None) };
+
+        let mut buffer = ResponseBuffer::default();
+        buffer.begin_list(&Changes { revision: state.revision(), changes: Vec::new() })?;
+        for change in changes {
+            let text = change.document.map(|stored| stored.text);
+            growth.add_tree(text.as_deref().unwrap_or_default())?;
+
+            let document = text.as_deref().map(value);
+            buffer.element(&DocumentEvent {
+                revision: change.revision,
+                key: change.key,
+                document,
+            })?;
+        }
+        buffer.end_list(&[])?;
+
+        Ok(Some(buffer.finish_line()))
     }
 
-    pub(crate) fn history(&self) -> History {
-        let entry = |created: &Revision| HistoryEntry {
-            revision: created.number,
-            at_ms: created.at_ms,
-            by: created.by.clone(),
-            what: created.what.clone(),
-            changes: created
-                .changes
-                .iter()
-                .map(|change| Outcome {
-                    action: action(change.before.is_some(), change.present),
-                    key: change.key,
-                    before: None,
-                    after: None,
-                })
-                .collect(),
-        };
-        History { revisions: self.known().history().rev().map(entry).collect() }
+    /// The [`History`] in JSON.
+    pub(crate) fn history(&self) -> Result<Vec<u8>, NoRoom> {
+        let state = self.known();
+        let mut buffer = ResponseBuffer::default();
+        buffer.begin_list(&History { revisions: Vec::new() })?;
+
+        for revision in state.history().rev() {
+            buffer.begin_list(&HistoryEntry {
+                revision: revision.number,
+                at_ms: revision.at_ms,
+                by: revision.by.clone(),
+                what: revision.what.clone(),
+                changes: Vec::new(),
+            })?;
+            for change in revision.changes.iter() {
+                let action = action(change.before.is_some(), change.present);
+                buffer.element(&Outcome { key: change.key, action, before: None, after: None })?;
+            }
+            buffer.end_list(&[])?;
+        }
+
+        buffer.end_list(&[])?;
+        Ok(buffer.finish_line())
     }
 
     pub(crate) fn status(&self) -> Status {
@@ -157,9 +210,53 @@ impl ControlPlane {
     }
 }
 
+fn key_of(document: &Value) -> Option<Key> {
+    let text = |field: &Value| field.as_str().filter(|text| !text.is_empty()).map(str::to_owned);
+    let metadata = &document["metadata"];
+
+    Some(Key {
+        kind: text(&document["kind"])?,
+        namespace: text(&metadata["namespace"]).unwrap_or_else(|| "default".into()),
+        name: text(&metadata["name"])?,
+    })
+}
+
+/// Estimates the memory of [`ConfigState::changes_after`], which unpacks former documents and jobs.
+fn unpacked_bytes(state: &ConfigState, after: u64) -> usize {
+    let len = |stored: Option<Stored>| stored.map_or(0, |stored| stored.text.len());
+    let later = state.history().filter(|revision| revision.number > after);
+
+    later
+        .flat_map(|revision| revision.changes.iter())
+        .map(|change| {
+            let job = state.documents().get(&change.key).filter(|_| change.key.kind == JOB);
+            3 * BYTES_PER_KEY + len(change.before) + len(job)
+        })
+        .sum()
+}
+
+/// The effect of each change. Only a dry run, with `is_whole`, can lack room.
+pub(super) fn outcomes(
+    state: &ConfigState,
+    changes: &[DocumentChange],
+    is_whole: bool,
+) -> Result<Vec<Outcome>, NoRoom> {
+    let mut growth = Growth::default();
+    let mut outcomes = Vec::with_capacity(changes.len());
+
+    for change in changes {
+        if is_whole {
+            let before = state.documents().get(&change.key).map(|stored| stored.text);
+            before.iter().chain(&change.text).try_for_each(|text| growth.add_tree(text))?;
+        }
+        outcomes.push(outcome(state, change, is_whole));
+    }
+    Ok(outcomes)
+}
+
 /// The effect of a change on one document. With `is_whole` it includes both versions, for a dry
 /// run.
-pub(super) fn outcome(state: &ConfigState, change: &DocumentChange, is_whole: bool) -> Outcome {
+fn outcome(state: &ConfigState, change: &DocumentChange, is_whole: bool) -> Outcome {
     let stored = state.documents().get(&change.key);
     let action = action(stored.is_some(), change.text.is_some());
     let texts = [stored.map(|stored| stored.text), change.text.clone()];
