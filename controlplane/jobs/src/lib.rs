@@ -24,6 +24,7 @@ mod job_timers;
 mod json_error;
 mod leases;
 mod light;
+mod listing_room;
 mod local_copy;
 mod notifications;
 mod outbox;

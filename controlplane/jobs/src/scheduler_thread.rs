@@ -446,6 +446,8 @@ fn discard_until_closed(queue: &Receiver<Input>) -> End {
 }
 
 pub(super) fn response(scheduler: &mut Scheduler, call: SchedulerCall, now: Timestamp) -> Reply {
+    let _reservation = crate::listing_room::reserve(scheduler, &call)?;
+
     let json = |value: serde_json::Result<_>| {
         value.map_err(|error| JobError { status: 500, message: error.to_string() })
     };

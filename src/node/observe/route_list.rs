@@ -34,12 +34,21 @@ pub(crate) fn search(served: &ActiveConfig, search: &Search) -> RoutePage {
             || backends(row).flatten().any(|id| has_text(config.backend(id).name()))
     };
     let failing = unhealthy_backends(served);
-    let (unhealthy, healthy): (Vec<_>, Vec<_>) = config
-        .route_rows()
-        .filter(matches)
-        .partition(|row| backends(row).any(|id| id.is_none_or(|id| failing.contains_key(&id.0))));
-    let (total, unhealthy_count) = (unhealthy.len() + healthy.len(), unhealthy.len());
-    let rows = unhealthy.into_iter().chain(healthy).skip(search.offset).take(search.limit);
+    let is_unhealthy = |row: &RouteRow<'_>| {
+        backends(row).any(|id| id.is_none_or(|id| failing.contains_key(&id.0)))
+    };
+
+    let mut total = 0;
+    let mut unhealthy_count = 0;
+    for row in config.route_rows().filter(matches) {
+        total += 1;
+        unhealthy_count += usize::from(is_unhealthy(&row));
+    }
+
+    // The rows are visited again, since keeping them would take memory for each route.
+    let unhealthy = config.route_rows().filter(matches).filter(is_unhealthy).take(unhealthy_count);
+    let healthy = config.route_rows().filter(matches).filter(|row| !is_unhealthy(row));
+    let rows = unhealthy.chain(healthy).skip(search.offset).take(search.limit);
     let routes = routes(served, rows);
     let displayed: HashSet<_> = routes
         .iter()
