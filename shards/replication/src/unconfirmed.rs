@@ -44,3 +44,23 @@ impl UnconfirmedBlocks {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[test]
+    fn a_block_counts_until_it_is_wholly_confirmed_or_lost() {
+        let block = |first| Block { epoch: 1, first, count: 10, bytes: Arc::new(vec![0; 100]) };
+        let mut unconfirmed = UnconfirmedBlocks::default();
+        [1, 11, 21].into_iter().for_each(|first| unconfirmed.push(&block(first)));
+
+        unconfirmed.confirm(19);
+        assert_eq!(unconfirmed.bytes(), 2 * block(1).memory());
+
+        unconfirmed.truncate(20);
+        assert_eq!(unconfirmed.bytes(), block(1).memory());
+    }
+}

@@ -573,7 +573,7 @@ impl BlobBuilder {
 
         let len = self.own.storage.len() + n;
         self.own.storage.resize(len);
-        self.own.account().grow(n);
+        self.own.account().fill(n);
     }
 
     /// Like [`Self::freeze`], for the name of a key. The node keeps room for its copies while it exists.
