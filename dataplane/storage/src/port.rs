@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering, fence};
 
 use base::ids::ShardId;
+use base::room::{self, Need};
 use base::time::Nanos;
 use driver::Waker;
 use store::journal::{Batches, Position, Recorder};
@@ -212,10 +213,16 @@ impl Shared {
         self.waiting_bytes.load(Ordering::Relaxed).max(self.cached_bytes.load(Ordering::Relaxed))
     }
 
-    /// Whether the batches that wait in memory are too many for the node's room.
+    /// Whether the batches that wait in memory or in the page cache are too many for the node's room.
     #[inline]
     pub(super) fn lacks_room(&self) -> bool {
-        base::room::is_long_queue(self.waiting_bytes.load(Ordering::Relaxed))
+        let waiting = self.waiting_bytes.load(Ordering::Relaxed);
+
+        // The room includes unsynced pages, which only the disk can free.
+        let is_cache_too_large =
+            || self.cached_bytes.load(Ordering::Relaxed) > room::left(Need::Buffer) as u64;
+
+        waiting > BURST_BYTES && (room::is_long_queue(waiting) || is_cache_too_large())
     }
 
     /// Whether the backlog exceeds `limit` or the node's room, in which case the caller pauses its
