@@ -8,6 +8,7 @@ use jiff::Timestamp;
 
 use super::calls::{JobError, Reply, SchedulerCall};
 use super::job_state::{JobState, lock};
+use super::listing_room::NO_ROOM_STATUS;
 use super::replication::log_file::LogFile;
 use super::scheduler::{NO_SCHEDULER, Scheduler};
 use super::scheduler_thread::response;
@@ -73,9 +74,11 @@ impl JobState {
         let now = Timestamp::now();
         let mut scheduler = Scheduler::for_reading(state, self.documents().jobs, now);
 
-        // The job or the run may be newer than this copy.
-        response(&mut scheduler, call.clone(), now)
-            .map_err(|error| JobError::unavailable(format!("{}; {stale}", error.message)))
+        response(&mut scheduler, call.clone(), now).map_err(|error| match error.status {
+            NO_ROOM_STATUS => error,
+            // The job or the run may be newer than this copy.
+            _ => JobError::unavailable(format!("{}; {stale}", error.message)),
+        })
     }
 }
 

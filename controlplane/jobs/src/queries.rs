@@ -8,7 +8,7 @@ use documents::schedule::{Action, JobName, JobSpec, Target, unsuitable_setting};
 use jiff::Timestamp;
 use serde::de::DeserializeOwned;
 
-use super::api::{JobList, JobRequest, OutputPart, RunList, Submitted};
+use super::api::{JobRequest, OutputPart, RunList, Submitted};
 use super::calls::{AttemptList, JobError, SchedulerCall};
 use super::job_state::JobState;
 use super::protocol::OutputRequest;
@@ -22,9 +22,6 @@ use super::service::JobService;
 use super::state::RunId;
 use super::tasks::NewTask;
 use super::worker::{self, OUTPUT_PART};
-
-/// Number of jobs per query. The scheduler does nothing else while it builds a page.
-const PAGE: usize = 1_000;
 
 /// The admin port's handle on the jobs of a node.
 #[derive(Clone)]
@@ -242,43 +239,9 @@ impl JobQueries {
         Ok(jobs)
     }
 
-    /// Returns all jobs as one JSON text, built page by page, because a million jobs would take
-    /// several times more memory as structs. `empty` is the response without jobs, into which they
-    /// are inserted.
-    pub async fn all_jobs(&self, empty: &JobList) -> Result<String, JobError> {
-        const END: &str = "]}";
-        self.0.wait_until_started().await?;
-        let written = |error: serde_json::Error| JobError::unavailable(error.to_string());
-        let mut text = serde_json::to_string(empty).map_err(written)?;
-        if self.0.has_none() {
-            return Ok(text + "\n");
-        }
-        text.truncate(text.len() - END.len());
-        let mut last: Option<String> = None;
-        loop {
-            let page =
-                self.ask::<Vec<JobStatus>>(SchedulerCall::JobsAfter(last.clone(), PAGE)).await;
-            let (is_last, page) = match page {
-                Ok(page) => (page.len() < PAGE, page),
-                // After the first page, the fallback would list some jobs twice.
-                Err(JobError { status: 501, .. }) if last.is_none() => {
-                    (true, self.ask(SchedulerCall::Jobs).await?)
-                }
-                Err(error) => return Err(error),
-            };
-            for job in &page {
-                text += if last.is_some() { "," } else { "" };
-                text += &serde_json::to_string(job).map_err(written)?;
-                last = Some(job.name.clone());
-            }
-            if is_last {
-                // Only known now: the first page may have waited for an election in vain.
-                let stale = self
-                    .staleness()
-                    .map(|reason| format!(r#","stale":{}"#, serde_json::Value::from(reason)));
-                return Ok(format!("{text}]{}}}\n", stale.unwrap_or_default()));
-            }
-        }
+    /// Returns all jobs at once, from a scheduler whose release has no pages.
+    pub async fn unpaged_jobs(&self) -> Result<Vec<JobStatus>, JobError> {
+        self.ask(SchedulerCall::Jobs).await
     }
 
     /// Reads a part of an attempt's output, starting at the offset `from`.

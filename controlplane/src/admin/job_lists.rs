@@ -1,9 +1,8 @@
 //! Fetches lists of jobs, runs and tasks from the scheduler in pages for which the node has room.
 
 use axum::http::StatusCode;
-use base::room::{Need, Reservation, STEP_BYTES};
+use base::room::{self, Need, Reservation, STEP_BYTES};
 use jobs::{JobError, JobList, JobQueries, RunFilter, RunList};
-use serde_json::Value;
 
 use crate::response::{NoRoom, ResponseBuffer};
 
@@ -11,7 +10,8 @@ pub(super) const MAX_PAGE_SIZE: usize = 1_000;
 /// Size above which a page only saves time, and so must not take the room of keys.
 const SHORT_PAGE_SIZE: usize = 125;
 /// The peak of a listed job with its last run. The scheduler's reply is a tree of JSON values.
-const BYTES_PER_ITEM: usize = 6 << 10;
+const BYTES_PER_ITEM: usize = 2 * BYTES_PER_RUN;
+const BYTES_PER_RUN: usize = 3 << 10;
 /// The number of waiting and failed tasks after which the scheduler ends a list of all runs.
 const MAX_LISTED_TASKS: usize = 10_000;
 
@@ -65,7 +65,7 @@ pub(super) async fn all_jobs(jobs: &JobQueries, empty: &JobList) -> Result<Vec<u
         let Fetched { mut page, limit } = match fetched {
             // The scheduler of an earlier release has no pages.
             Err(error) if error.status == StatusCode::NOT_IMPLEMENTED && after.is_none() => {
-                return jobs.all_jobs(empty).await.map(String::into_bytes);
+                Fetched { page: jobs.unpaged_jobs().await?, limit: usize::MAX }
             }
             fetched => fetched?,
         };
@@ -84,7 +84,8 @@ pub(super) async fn all_jobs(jobs: &JobQueries, empty: &JobList) -> Result<Vec<u
 
 /// Returns the [`RunList`] of one job, or of all jobs, in JSON.
 pub(super) async fn all_runs(jobs: &JobQueries, job: Option<String>) -> Result<Vec<u8>, JobError> {
-    if let Some(_reservation) = Reservation::new(Need::Spare, MAX_LISTED_TASKS * BYTES_PER_ITEM) {
+    // The scheduler asks for the exact size, but it may run on another node.
+    if room::has(Need::Work, MAX_LISTED_TASKS * BYTES_PER_RUN) {
         match jobs.runs(job.clone()).await {
             Ok(runs) => {
                 return Ok(ResponseBuffer::json(&RunList::unpaged(runs, jobs.staleness()))?);
@@ -97,15 +98,15 @@ pub(super) async fn all_runs(jobs: &JobQueries, job: Option<String>) -> Result<V
     runs_from_pages(jobs, job).await
 }
 
-/// Like [`all_runs`], with little more memory than the text. The list ends with the last listed task,
-/// and `next` continues it.
+/// Like [`all_runs`], with little more memory than the text. It fails if there are too many tasks, since
+/// the pages reach older runs only through all of those.
 async fn runs_from_pages(jobs: &JobQueries, job: Option<String>) -> Result<Vec<u8>, JobError> {
     let mut buffer = ResponseBuffer::default();
     buffer.begin_list(&RunList::default())?;
 
     let mut before = None;
     let mut tasks = 0;
-    let next = 'pages: loop {
+    loop {
         let filter = |limit| RunFilter { job: job.clone(), before, limit, ..RunFilter::default() };
         let page = fetch_page(MAX_PAGE_SIZE, |limit| jobs.run_page(filter(limit))).await?.page;
 
@@ -114,17 +115,17 @@ async fn runs_from_pages(jobs: &JobQueries, job: Option<String>) -> Result<Vec<u
             tasks += usize::from(run.cause == "task");
 
             if tasks == MAX_LISTED_TASKS {
-                break 'pages run.run.into();
+                return Err(NoRoom.into());
             }
         }
 
         before = page.next;
         if before.is_none() {
-            break Value::Null;
+            break;
         }
-    };
+    }
 
-    buffer.end_list(&[("stale", jobs.staleness().into()), ("next", next)])?;
+    buffer.end_list(&[("stale", jobs.staleness().into())])?;
     Ok(buffer.finish_line())
 }
 

@@ -122,9 +122,9 @@ pub(crate) fn backup_all(
     let status = status_with_token(admin)?;
     let cache = access.address(admin, &status)?;
     // A backup also works on a node that rejects changes, such as one with --config.
-    let mut configuration: Backup = admin
-        .post_with(status.token_file.clone(), "/api/v1/cluster/backup", &())
-        .map_err(|error| error.to_string())?;
+    let mut configuration: Backup =
+        tasks::fetch_when_room(admin, &status, "/api/v1/cluster/backup", &())
+            .map_err(|error| error.to_string())?;
     let new = NewBackup::create(directory)?;
     let quotas = QuotaClient(admin, &status).export().map_err(|error| error.to_string())?;
     // Before the keys, so that a task which ends meanwhile is repeated, and its writes are not lost.

@@ -7,7 +7,7 @@ use controlplane::admin::task_backup::{EXPORT_RUNS, RESTORE_RUNS};
 use controlplane::api::{CallError, Client, Rejection, Status};
 use jobs::{ExportedRuns, RestoredRuns, RunRestoreStep, SkippedRuns};
 
-use super::tasks::post_with_retries;
+use super::tasks::{fetch_when_room, post_with_retries};
 
 /// A node's admin port, and its status.
 pub(crate) struct RunClient<'a> {
@@ -32,9 +32,8 @@ impl RunClient<'_> {
         let mut stale = None;
 
         while let Some(after) = next {
-            let token_file = self.status.token_file.clone();
-            let exported: ExportedRuns = match self.admin.post_with(token_file, EXPORT_RUNS, &after)
-            {
+            let exported = fetch_when_room(self.admin, self.status, EXPORT_RUNS, &after);
+            let exported: ExportedRuns = match exported {
                 Err(CallError::NoRoute(_)) => return Ok(String::new()),
                 exported => exported?,
             };

@@ -78,9 +78,8 @@ impl TaskClient<'_> {
         let mut stale = None;
 
         while let Some(cursor) = next {
-            let token_file = self.status.token_file.clone();
-            let page: ExportedTasks = match self.admin.post_with(token_file, EXPORT_TASKS, &cursor)
-            {
+            let page = fetch_when_room(self.admin, self.status, EXPORT_TASKS, &cursor);
+            let page: ExportedTasks = match page {
                 Err(CallError::NoRoute(_)) => {
                     eprintln!(
                         "warning: the node runs an older release, so the backup has no tasks"
@@ -139,6 +138,28 @@ impl TaskClient<'_> {
 
     fn call(&self, step: &TaskRestoreStep) -> Result<RestoredTasks, CallError> {
         post_with_retries(self.admin, self.status, RESTORE_TASKS, step)
+    }
+}
+
+/// Requests a part of a backup, and repeats that while the node has no memory for the response.
+pub(super) fn fetch_when_room<T: DeserializeOwned>(
+    admin: &Client,
+    status: &Status,
+    path: &str,
+    request: &impl Serialize,
+) -> Result<T, CallError> {
+    const TOO_MANY_REQUESTS: u16 = 429;
+    let deadline = Instant::now() + RETRY_TIMEOUT;
+
+    loop {
+        match admin.post_with(status.token_file.clone(), path, request) {
+            Err(CallError::Refused(it))
+                if it.status == TOO_MANY_REQUESTS && Instant::now() < deadline =>
+            {
+                std::thread::sleep(RETRY_INTERVAL);
+            }
+            result => return result,
+        }
     }
 }
 

@@ -162,6 +162,11 @@ impl Scheduler {
         names.filter_map(|name| self.job_status(name, now)).take(max).collect()
     }
 
+    /// The number of jobs that have a document.
+    pub(crate) fn job_count(&self) -> usize {
+        self.model.jobs.len()
+    }
+
     /// The runs of one job, or of all jobs if `job` is `None`, newest first. Of the tasks that are no
     /// runs at present, only the newest are included.
     #[must_use]
