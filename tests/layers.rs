@@ -182,7 +182,7 @@ const SHARDS: &[&str] = &[
 ];
 
 const DRIVER: &[&str] = &[
-    "audit thread_scheduling",
+    "allocator audit thread_scheduling",
     "conn driver net telemetry tls trim worker_thread",
     "listener offload peer quic",
     "clients registry",
