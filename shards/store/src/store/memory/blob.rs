@@ -169,11 +169,18 @@ impl Storage {
 
 /// Writes to the pages of new zeros, unless memory is ample. The kernel's figure would otherwise show
 /// room that a later write or a restart takes without asking.
+///
+/// It stops where the node would refuse a write. A replica has not asked, and its backlog and queues
+/// give way only while the bytes of a long string arrive.
 fn make_resident(zeros: &mut [u8]) {
     const MIN_BYTES: usize = 8 << 10;
 
     if zeros.len() >= MIN_BYTES && room::current().is_some_and(|it| it.free < room::AMPLE_BYTES) {
         for piece in zeros.chunks_mut(pace::PIECE_BYTES) {
+            if room::current().is_some_and(|room| room.above(room::Need::Write) < 0) {
+                break;
+            }
+
             pace::bytes(piece.len());
             piece.fill(0);
         }
