@@ -125,20 +125,28 @@ impl Proxies {
         }
     }
 
-    /// Asks for room after a receive from `sender`. Without any, resets the connections that have the
-    /// largest backlogs.
+    /// Asks for room after a receive from `sender`. Without enough, resets the connections that have
+    /// the largest backlogs.
     #[cold]
     fn renew_credit<D: Driver>(&mut self, cx: &mut FrontContext<'_, D>, sender: ConnKey) {
         self.credit = STEP_BYTES as isize;
 
         let has_room = room::has(Need::Relay, STEP_BYTES);
         cx.proxy.driver.limit_receive_buffer(sender);
-        if has_room {
+
+        let left = room::left(Need::Relay);
+        if left > room::unit() {
             return;
         }
 
         let backlogs = self.http.get().backlogs().chain(self.tcp.get().backlogs());
         let mut backlogs: Vec<_> = backlogs.filter(|it| it.bytes >= MIN_BACKLOG_BYTES).collect();
+
+        // Long queues grow by far more than they receive, since each moves to a larger buffer.
+        let queued: usize = backlogs.iter().map(|backlog| backlog.bytes).sum();
+        if has_room && left > queued / 2 {
+            backlogs.clear();
+        }
         backlogs.sort_unstable_by_key(|backlog| Reverse(backlog.bytes));
 
         let wanted = room::unit() / 2;
@@ -156,14 +164,13 @@ impl Proxies {
             }
         }
 
-        // The reading shows freed buffers only after a trim. They are no credit: other systems may take
-        // them, and growing queues need larger ones.
-        if freed >= room::unit() {
+        if freed >= wanted {
+            // The reading shows freed buffers only after a trim, and growing queues need larger ones.
             room::reclaim();
+        } else {
+            // Little is queued, so another search so soon would only take time.
+            self.credit += (wanted / 4) as isize;
         }
-
-        // Another search so soon would only take time.
-        self.credit += (wanted / 4) as isize;
     }
 
     /// Admits a new client and assigns its ID, or rejects it. Runs on the accepting shard, which
