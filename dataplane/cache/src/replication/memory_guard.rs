@@ -286,10 +286,13 @@ impl MemoryGuard {
         // A lower ceiling makes the primary of a cache evict.
         pressure.want_room(STEP_BYTES);
 
+        // A long string counts whole from its first part on, but takes its pages as the others arrive.
+        let is_resyncing = session.replicator.progress().resync_percent.is_some();
+
         Some(Shortage {
             room,
             keys,
-            are_keys_growing: keys > previous_keys,
+            are_keys_growing: keys > previous_keys || is_resyncing,
             ceiling,
             is_listed: session.replicator.has_listed_copy(),
             other_ceiling: session.replicator.roomiest_replica().map(|room| room.key_ceiling),

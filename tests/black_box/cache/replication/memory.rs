@@ -99,6 +99,25 @@ fn a_roomy_primary_refuses_the_long_values_that_its_replicas_cannot_hold() {
 
 #[test]
 #[ignore = "all: needs root"]
+fn small_replicas_give_up_a_resync_of_long_strings() {
+    isolated(|| {
+        let groups = [256, 128, 128].map(MemoryGroup::new);
+        let cluster = start_cluster("long-strings", &groups);
+
+        let value = "v".repeat(24_000_000);
+        for key in ["a", "b", "c", "d", "e"] {
+            assert_eq!(try_command(cluster.node(0), &["SET", key, &value]), Some(Value::ok()));
+        }
+        apply_until(cluster.node(0), "replicas: 2", |output| output.good);
+
+        expect(&groups, "both replicas have dropped their copies", || {
+            [1, 2].iter().all(|n| cluster.node(*n).output().contains("it drops its copy"))
+        });
+    });
+}
+
+#[test]
+#[ignore = "all: needs root"]
 fn a_needed_replica_keeps_its_copy_behind_a_long_write_until_flushall() {
     isolated(|| {
         let groups = [512; 3].map(MemoryGroup::new);
