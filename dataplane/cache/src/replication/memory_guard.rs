@@ -30,6 +30,9 @@ const DRAIN_TIMEOUT: Nanos = Nanos(2 * Nanos::SECOND.0);
 const MIN_QUEUE_BYTES: u64 = 512 << 10;
 /// Beyond those, they take at most the spare room divided by this.
 const QUEUE_DIVISOR: u64 = 8;
+/// A node without a copy offers its room divided by this for data in transit. A few long strings of its
+/// resync can take the rest before the primary has the next report.
+const RESYNC_DIVISOR: u64 = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct MemoryGuard {
@@ -169,9 +172,12 @@ fn startup_bytes(node: &[Arc<CacheHandle>]) -> u64 {
 }
 
 /// The room that this node reports to the others.
-pub(super) fn own_room(node: &[Arc<CacheHandle>]) -> Option<NodeRoom> {
+pub(super) fn own_room(session: &Session, node: &[Arc<CacheHandle>]) -> Option<NodeRoom> {
     let ceiling = node[0].memory_pressure.own_key_ceiling()?;
-    let free = room::current()?.above(Need::Work).max(0) as u64;
+    let room = room::current()?.above(Need::Work).max(0) as u64;
+
+    let has_copy = session.replicator.progress().offset.is_some();
+    let free = if has_copy { room } else { room / RESYNC_DIVISOR };
 
     Some(NodeRoom { key_ceiling: ceiling.saturating_sub(startup_bytes(node)), free })
 }

@@ -343,7 +343,7 @@ impl Service {
             disk: self.node.disk.latency(),
             domain: self.domain,
             capacity: self.node.stores.capacity(self.key_capacity()),
-            room: super::memory_guard::own_room(&self.shards),
+            room: super::memory_guard::own_room(session, &self.shards),
             backlog_size: self.settings.get().backlog_size,
             ..local
         };
