@@ -283,8 +283,12 @@ impl MemoryGuard {
         let keys = node.iter().map(|shard| shard.key_bytes()).sum();
         let previous_keys = std::mem::replace(&mut self.previous_keys, keys);
 
+        // A resync has no copy to lose, and the foreign memory includes that of the kernel.
+        let is_resyncing = session.replicator.progress().resync_percent.is_some();
+        let foreign_bytes = if is_resyncing { 0 } else { pressure.foreign_bytes() };
+
         let room = room::current()?;
-        let room = Room { free: room.free + pressure.foreign_bytes(), ..room };
+        let room = Room { free: room.free + foreign_bytes, ..room };
         if room.above(Need::Write) >= 0 {
             return None;
         }
@@ -292,12 +296,10 @@ impl MemoryGuard {
         // A lower ceiling makes the primary of a cache evict.
         pressure.want_room(STEP_BYTES);
 
-        // A long string counts whole from its first part on, but takes its pages as the others arrive.
-        let is_resyncing = session.replicator.progress().resync_percent.is_some();
-
         Some(Shortage {
             room,
             keys,
+            // A long string counts whole from its first part on, but takes its pages with the others.
             are_keys_growing: keys > previous_keys || is_resyncing,
             ceiling,
             is_listed: session.replicator.has_listed_copy(),
