@@ -221,7 +221,7 @@ const NET: &[&str] = &[
 ];
 
 const CONTROL_PLANE: &[&str] =
-    &["table", "mesh", "placement", "cluster", "api", "service", "admin", "bench_support"];
+    &["response table", "mesh", "placement", "cluster", "api", "service", "admin", "bench_support"];
 
 const PROGRAM: &[&str] =
     &["counts durations stdout", "node sidecar", "demo worker", "cli", "reference"];
