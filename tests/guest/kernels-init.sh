@@ -171,7 +171,7 @@ memory_limit() {
 # Mixes of consumers, each with a restart. One emulated CPU is too slow for those with three nodes.
 memory_mixes() {
     CORELANE_BINARY=/bin/corelane MIX_DIR=/disk \
-        expect_match ' 1 passed' black_box --ignored memory_mixes::a_full_node
+        expect_match ' 1 passed' black_box --ignored memory_mixes::a_full_node_survives_some
 }
 
 main() {
