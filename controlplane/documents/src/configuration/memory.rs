@@ -43,13 +43,23 @@ impl NoRoom {
 }
 
 /// Estimates the memory that the documents in a YAML or JSON text need.
+///
+/// One small Keyspace counts as nothing, since changing it is how a full node gets eviction or replicas.
 pub(super) fn estimate(text: &str) -> usize {
-    let of_document = |document: &str| {
-        let fields = document.bytes().filter(|byte| *byte == b':').count();
-        fields * if document.contains(JOB) { BYTES_PER_JOB_FIELD } else { BYTES_PER_FIELD }
-    };
+    let documents = || text.split("\n---").map(str::trim);
 
-    text.len() * BYTES_PER_TEXT_BYTE + text.split("\n---").map(of_document).sum::<usize>()
+    let total_bytes: usize = documents().map(estimate_document).sum();
+    let keyspaces = documents().filter(|document| document.contains("Keyspace"));
+    let exempt_bytes = keyspaces.map(estimate_document).find(|bytes| *bytes < STEP_BYTES);
+
+    total_bytes - exempt_bytes.unwrap_or(0)
+}
+
+fn estimate_document(text: &str) -> usize {
+    let fields = text.bytes().filter(|byte| *byte == b':').count();
+    let field_bytes = if text.contains(JOB) { BYTES_PER_JOB_FIELD } else { BYTES_PER_FIELD };
+
+    text.len() * BYTES_PER_TEXT_BYTE + fields * field_bytes
 }
 
 /// Estimates the memory that replacing the `current` documents by the `wanted` ones needs.
@@ -202,6 +212,22 @@ mod tests {
 
         let twice = nearly_full(services(&["a", "b", "a"])).unwrap_err();
         assert!(matches!(twice, PlanError::Conflict(reason) if reason.contains("exists twice")));
+    }
+
+    #[test]
+    fn a_full_node_changes_its_keyspace() {
+        let keyspace = "---\napiVersion: corelane.dev/v1\nkind: Keyspace\nmetadata: {name: default}\n\
+                        spec: {maxmemory: 64mb, eviction: allkeys-lru}\n";
+        let state = state_with(services(&["a"]));
+        let apply_when_full = |text| on_full_node(|| apply(&state, text));
+
+        let alone = apply_when_full(keyspace.into()).unwrap();
+        assert_eq!(alone.changes.len(), 1);
+
+        let beside_unchanged = apply_when_full(services(&["a"]) + keyspace).unwrap();
+        assert_eq!(beside_unchanged.changes.len(), 1);
+
+        assert!(apply_when_full(services(&["b"]) + keyspace).is_err());
     }
 
     #[test]
