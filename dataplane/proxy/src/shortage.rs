@@ -60,14 +60,11 @@ impl HttpProxy {
 
     #[cold]
     fn renew_request_credit(&mut self, bytes: usize) -> bool {
-        let has_room = room::current().is_none_or(|room| {
-            // The other shards are taken to be as busy. Many requests may be quiet for hours, and
-            // must not keep new ones from a node that is full of keys.
-            let open_requests = self.exchanges.open_count() * usize::from(self.cache.shard_count());
-            let responses = (open_requests * RESPONSE_BYTES).min(room.unit as usize);
-
-            room.above(Need::Relay) > (bytes + STEP_BYTES + responses) as i64
-        });
+        // The other shards are taken to be as busy. Many requests may be quiet for hours, and
+        // must not keep new ones from a node that is full of keys.
+        let open_requests = self.exchanges.open_count() * usize::from(self.cache.shard_count());
+        let responses = (open_requests * RESPONSE_BYTES).min(room::unit());
+        let has_room = room::left(Need::Relay) > bytes + STEP_BYTES + responses;
 
         self.cached_room.credit = if has_room { STEP_BYTES } else { 0 };
         has_room

@@ -278,7 +278,9 @@ impl<D: Driver> SharedFront<D> {
         let cpu_before = self.driver.borrow().cpu_time();
         let began = self.driver.borrow().now();
         pauses.has_paused = true;
-        let round = room::beside_claim(|| self.run_round(pauses, began));
+
+        let touched = || self.driver.borrow().thread_usage().map_or(0, |usage| usage.touched_bytes);
+        let round = room::beside_claim(touched, || self.run_round(pauses, began));
         let events = round.unwrap_or_else(|error| {
             pauses.error = Some(error);
             0

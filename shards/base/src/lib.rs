@@ -22,5 +22,6 @@ pub mod swar;
 pub mod tap;
 pub mod time;
 pub mod timer_wheel;
+mod unused_claims;
 
 pub use quota::spend;

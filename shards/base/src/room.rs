@@ -7,7 +7,7 @@ use std::cell::Cell;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock};
 
-use crate::audit;
+use crate::{audit, unused_claims};
 
 /// Growth after which a consumer asks again. Less than this needs no question.
 pub const STEP_BYTES: usize = 64 << 10;
@@ -171,13 +171,15 @@ pub fn unit() -> usize {
 pub fn left(need: Need) -> usize {
     // A claim ends once its memory is allocated, so a later reading has one of the two.
     let claimed = claimed_elsewhere();
-    let Some(room) = current() else { return usize::MAX };
+    let is_connection = matches!(need, Need::Connection | Need::Relay);
+    let room = if is_connection { current_less_unused_claims() } else { current() };
+    let Some(room) = room else { return usize::MAX };
 
     let reserve = if need == Need::Completion { 0 } else { usable_reserve(room) };
     let left = usize::try_from(room.above(need).saturating_add_unsigned(reserve)).unwrap_or(0);
 
     // A claim counts twice once its memory is allocated, which is no reason to lose a connection.
-    if matches!(need, Need::Connection | Need::Relay) {
+    if is_connection {
         return left;
     }
 
@@ -207,6 +209,20 @@ pub(crate) fn claimed_elsewhere() -> usize {
     }
 
     CLAIMED.load(SeqCst).saturating_sub(OWN_CLAIM.get())
+}
+
+/// The node's memory once the long commands elsewhere have allocated what they have claimed.
+fn current_less_unused_claims() -> Option<Room> {
+    let unused = unused_claims::elsewhere() as u64;
+    if unused == 0 || is_isolated() {
+        return current();
+    }
+
+    let read = || current().map(|room| Room { free: room.free.saturating_sub(unused), ..room });
+    if let Some(refresh) = REFRESH.get() {
+        refresh(read()?.free as usize);
+    }
+    read()
 }
 
 /// Whether there is room for `bytes` more.
@@ -240,9 +256,11 @@ pub fn is_all_claimed() -> bool {
         && left(Need::Work) == 0
 }
 
-/// Whether work in progress has no room left. Claims do not count, since they end soon.
+/// Whether work in progress has no room left. Of the claims, only what long commands have yet to allocate
+/// counts, since the others end soon.
 pub fn is_exhausted() -> bool {
-    current().is_some_and(|room| room.above(Need::Work) < -(usable_reserve(room) as i64))
+    current_less_unused_claims()
+        .is_some_and(|room| room.above(Need::Work) < -(usable_reserve(room) as i64))
 }
 
 /// Whether memory that only saves time should be given up.
@@ -325,17 +343,32 @@ pub fn raise_claim(need: Need, bytes: usize) -> bool {
 #[inline]
 pub fn release() {
     if OWN_CLAIM.get() > 0 {
-        CLAIMED.fetch_sub(OWN_CLAIM.take(), SeqCst);
+        CLAIMED.fetch_sub(take_own_claim(), SeqCst);
     }
 }
 
-/// Runs `work` that interrupts this thread's work. For `work`, the thread's [`claim`] counts as that of
-/// another thread.
-pub fn beside_claim<T>(work: impl FnOnce() -> T) -> T {
-    let interrupted = OWN_CLAIM.take();
-    let result = work();
+fn take_own_claim() -> usize {
+    unused_claims::end();
+    OWN_CLAIM.take()
+}
 
-    release();
+/// Runs `work` that interrupts this thread's work. For `work`, the thread's [`claim`] counts as that of
+/// another thread. `touched` returns the size of all pages that this thread has touched for the first time.
+pub fn beside_claim<T>(touched: impl Fn() -> usize, work: impl FnOnce() -> T) -> T {
+    let interrupted = OWN_CLAIM.take();
+    let work = || {
+        let result = work();
+        release();
+        result
+    };
+
+    let result = if interrupted >= LARGE_BYTES {
+        unused_claims::pause(interrupted, touched, work)
+    } else {
+        unused_claims::end();
+        work()
+    };
+
     OWN_CLAIM.set(interrupted);
     result
 }
@@ -356,7 +389,7 @@ impl Reservation {
 
     /// Takes over this thread's claim.
     pub fn from_claim() -> Self {
-        let bytes = OWN_CLAIM.take();
+        let bytes = take_own_claim();
 
         Self((bytes > 0).then(|| Arc::new(ReservedBytes(bytes.into()))))
     }
@@ -416,7 +449,7 @@ impl PendingBytes {
         let added = bytes.saturating_sub(self.0);
         let claimed = added.min(OWN_CLAIM.get());
 
-        OWN_CLAIM.set(OWN_CLAIM.get() - claimed);
+        OWN_CLAIM.set(take_own_claim() - claimed);
         CLAIMED.fetch_add(added - claimed, SeqCst);
         PENDING.fetch_add(added, SeqCst);
         OWN_PENDING.set(OWN_PENDING.get().wrapping_add_unsigned(added));
@@ -522,8 +555,20 @@ mod tests {
 
             // Work that interrupts this thread can neither use its claim nor end it.
             assert!(claim(Need::Work, bytes));
-            assert!(!beside_claim(|| claim(Need::Work, bytes)));
+            assert!(!beside_claim(|| 0, || claim(Need::Work, bytes)));
             assert!(has(Need::Work, bytes) && !elsewhere(Need::Work));
+
+            // Connections leave to such a command what it has not touched. Their own pages do not count.
+            assert!(has(Need::Relay, bytes) && !elsewhere(Need::Relay));
+
+            let touched = Cell::new(UNIT as usize);
+            let relay = || {
+                touched.set(touched.get() + bytes);
+                left(Need::Relay) / UNIT as usize
+            };
+            assert_eq!([(); 2].map(|()| beside_claim(|| touched.get(), relay)), [2, 2]);
+
+            assert!(claim(Need::Work, bytes) && elsewhere(Need::Relay));
 
             // Pending bytes take the place of the claim, and outlast it.
             let mut pending = PendingBytes::default();

@@ -28,6 +28,8 @@ pub struct ThreadUsage {
     pub voluntary_switches: u64,
     /// How often the scheduler has taken its core away.
     pub preemptions: u64,
+    /// The size of the pages that it has touched for the first time. A huge page counts as a small one.
+    pub touched_bytes: usize,
 }
 
 impl ThreadUsage {
@@ -38,12 +40,13 @@ impl ThreadUsage {
             cpu: self.cpu.since(earlier.cpu),
             voluntary_switches: self.voluntary_switches.saturating_sub(earlier.voluntary_switches),
             preemptions: self.preemptions.saturating_sub(earlier.preemptions),
+            touched_bytes: self.touched_bytes.saturating_sub(earlier.touched_bytes),
         }
     }
 }
 
 /// The usage of this thread, which needs two system calls. Where a sandbox forbids `getrusage`, the
-/// switches are 0.
+/// counts are 0.
 pub fn thread_usage() -> ThreadUsage {
     // SAFETY: `rusage` consists of integers, and the kernel writes only to this one.
     let usage = unsafe {
@@ -56,6 +59,7 @@ pub fn thread_usage() -> ThreadUsage {
         cpu: thread_cpu_time(), // that of `getrusage` is up to a scheduler tick old
         voluntary_switches: usage.ru_nvcsw as u64,
         preemptions: usage.ru_nivcsw as u64,
+        touched_bytes: usage.ru_minflt as usize * rustix::param::page_size(),
     }
 }
 
