@@ -268,9 +268,14 @@ impl<D: Driver> SharedFront<D> {
     #[cold]
     fn pause(&self, pauses: &mut Pauses) -> Nanos {
         let handle = &self.node[usize::from(self.shard.0)];
+        let touched = || driver::clock::thread_usage().touched_bytes;
+
         if pauses.error.is_some() || !self.can_pause() {
             if let Some(now) = self.driver.try_now() {
                 handle.clock.record(now.mono);
+
+                // The other shards must still learn how much of its claim the command has used.
+                room::beside_claim(touched, || ());
             }
             return Nanos(0);
         }
@@ -278,8 +283,6 @@ impl<D: Driver> SharedFront<D> {
         let cpu_before = self.driver.borrow().cpu_time();
         let began = self.driver.borrow().now();
         pauses.has_paused = true;
-
-        let touched = || self.driver.borrow().thread_usage().map_or(0, |usage| usage.touched_bytes);
         let round = room::beside_claim(touched, || self.run_round(pauses, began));
         let events = round.unwrap_or_else(|error| {
             pauses.error = Some(error);

@@ -297,8 +297,7 @@ pub fn take(bytes: usize) -> bool {
     }
 }
 
-/// Like [`take`], for small growth that is refused only when all work is, and not for the claim of
-/// another thread.
+/// Like [`take`], for small growth that is refused only when the room [is exhausted](is_exhausted).
 #[inline]
 pub fn take_unless_exhausted(bytes: usize) -> bool {
     take(bytes) || !is_exhausted()
@@ -449,7 +448,10 @@ impl PendingBytes {
         let added = bytes.saturating_sub(self.0);
         let claimed = added.min(OWN_CLAIM.get());
 
-        OWN_CLAIM.set(take_own_claim() - claimed);
+        OWN_CLAIM.set(OWN_CLAIM.get() - claimed);
+        if OWN_CLAIM.get() == 0 {
+            unused_claims::end();
+        }
         CLAIMED.fetch_add(added - claimed, SeqCst);
         PENDING.fetch_add(added, SeqCst);
         OWN_PENDING.set(OWN_PENDING.get().wrapping_add_unsigned(added));

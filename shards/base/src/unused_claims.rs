@@ -27,9 +27,12 @@ struct Progress {
 /// that this thread has touched for the first time.
 pub(crate) fn pause<T>(claimed: usize, touched: impl Fn() -> usize, work: impl FnOnce() -> T) -> T {
     let before = OWN.take();
-    let unused = match before.filter(|before| before.claimed == claimed) {
-        Some(before) => before.unused.saturating_sub(touched().saturating_sub(before.touched)),
-        None => claimed,
+    let unused = match before {
+        Some(before) if claimed <= before.claimed => {
+            before.unused.saturating_sub(touched().saturating_sub(before.touched))
+        }
+        // A larger claim is for a step that has yet to begin.
+        _ => claimed,
     };
 
     UNUSED.fetch_add(unused, SeqCst);

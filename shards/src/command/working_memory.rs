@@ -449,8 +449,8 @@ impl Shard {
             || self.follows_writer()
     }
 
-    /// Whether the node has room for a command with [`Flags::MAY_GROW`]. It is refused only when all
-    /// work is, and not for the claim of another command.
+    /// Whether the node has room for a command with [`Flags::MAY_GROW`]. It is refused only when the
+    /// room [is exhausted](room::is_exhausted).
     #[inline]
     pub(super) fn has_room_to_change(&self, args: &Args<'_>) -> bool {
         let bytes = || args.from(0).map(|arg| ELEMENT_BYTES + arg.len()).sum();

@@ -49,10 +49,17 @@ pub(super) fn estimate(text: &str) -> usize {
     let documents = || text.split("\n---").map(str::trim);
 
     let total_bytes: usize = documents().map(estimate_document).sum();
-    let keyspaces = documents().filter(|document| document.contains("Keyspace"));
+    let keyspaces = documents().filter(|document| is_keyspace(document));
     let exempt_bytes = keyspaces.map(estimate_document).find(|bytes| *bytes < STEP_BYTES);
 
     total_bytes - exempt_bytes.unwrap_or(0)
+}
+
+/// Whether the first `kind` in the YAML or JSON of a document is Keyspace.
+fn is_keyspace(text: &str) -> bool {
+    let Some((_, rest)) = text.split_once("kind") else { return false };
+
+    rest.trim_start_matches(['"', '\'', ':', ' ']).starts_with("Keyspace")
 }
 
 fn estimate_document(text: &str) -> usize {
@@ -228,6 +235,7 @@ mod tests {
         assert_eq!(beside_unchanged.changes.len(), 1);
 
         assert!(apply_when_full(services(&["b"]) + keyspace).is_err());
+        assert!(apply_when_full(services(&["b"]) + "# not a Keyspace\n").is_err());
     }
 
     #[test]

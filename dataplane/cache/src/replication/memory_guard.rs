@@ -299,7 +299,7 @@ impl MemoryGuard {
         Some(Shortage {
             room,
             keys,
-            // A long string counts whole from its first part on, but takes its pages with the others.
+            // A long string counts whole from its first part on, but takes its pages as the other parts arrive.
             are_keys_growing: keys > previous_keys || is_resyncing,
             ceiling,
             is_listed: session.replicator.has_listed_copy(),

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use driver::{ConnKey, Driver};
 use replication::millis;
 use shards::command::{Group, Shard};
-use shards::room;
+use shards::room::{self, Need, Room};
 use shards::time::Nanos;
 
 use super::node_usage::OtherShards;
@@ -197,8 +197,10 @@ impl ClientBudget {
 }
 
 /// Whether the node has some of its reserve left. Otherwise it could be killed, and lose far more.
+/// Claims are estimates, and no reason to lose data.
 fn has_room_to_wait() -> bool {
-    let has_room = || !room::with_reserve(room::is_exhausted);
+    let has_reserve = |room: Room| room.above(Need::Work) + room.unit as i64 / 2 >= 0;
+    let has_room = || room::current().is_none_or(has_reserve);
 
     has_room() || {
         room::reclaim(); // the popped elements may still occupy the heap
