@@ -6,6 +6,7 @@
 
 mod consumers;
 mod crowds;
+mod long_commands;
 mod tasks;
 
 use std::net::SocketAddr;
