@@ -517,6 +517,9 @@ impl<D: Driver> Driver for Tls<D> {
             return self.inner.shutdown_write(conn);
         };
         session.finish();
+
+        // At once, since a close may follow, which would drop a queued close_notify.
+        self.inner.hint_sends(1);
         if let Some(payload) = self.seal(conn) {
             self.pending.push(Event::Sent(conn, payload));
         }

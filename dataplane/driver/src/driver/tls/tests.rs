@@ -1,6 +1,7 @@
 //! Tests of TLS over the simulated network, with short reads, delays and buffer shortages.
 
 mod handshakes;
+mod ring;
 mod shortage;
 
 use std::cell::RefCell;
