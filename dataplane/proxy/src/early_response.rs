@@ -34,8 +34,11 @@ impl Exchange {
 /// Whether a part of an exchange's request body has yet to arrive, or to be sent to the backend.
 #[inline]
 pub(crate) fn is_uploading(proxy: &HttpProxy, id: ExchangeId) -> bool {
-    proxy.exchanges.peek(id).is_some_and(|Exchange { request, .. }| {
-        !request.is_complete || request.body_bytes > 0 && proxy.request_backlog(id).bytes > 0
+    proxy.exchanges.peek(id).is_some_and(|Exchange { request, response, .. }| {
+        // An empty body still has its last chunk to send, with the trailers.
+        let may_have_backlog = request.body_bytes > 0 || response.is_early;
+
+        !request.is_complete || may_have_backlog && proxy.request_backlog(id).bytes > 0
     })
 }
 

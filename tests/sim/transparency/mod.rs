@@ -204,6 +204,15 @@ fn an_upload_outlasts_its_response() {
 }
 
 #[test]
+fn the_end_of_an_empty_upload_outlasts_its_response() {
+    for protocol in [Protocol::Http1, Protocol::Http2] {
+        for seed in 0..2 {
+            compare(protocol, &script::empty_upload(), &ProxySettings::default(), seed).unwrap();
+        }
+    }
+}
+
+#[test]
 fn callers_wait_for_a_busy_program() {
     for protocol in PROTOCOLS {
         compare(protocol, &script::busy_server(), &ProxySettings::default(), 1).unwrap();

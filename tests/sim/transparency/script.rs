@@ -123,6 +123,15 @@ pub(super) fn early_response() -> Vec<Round> {
     ]
 }
 
+/// The server responds before the client ends a message that has only trailers.
+pub(super) fn empty_upload() -> Vec<Round> {
+    vec![
+        vec![Step::Open],
+        vec![act(0, Side::Server, Action::Finish)],
+        vec![act(0, Side::Client, Action::Finish)],
+    ]
+}
+
 /// The server accepts nothing for a minute.
 pub(super) fn busy_server() -> Vec<Round> {
     vec![
