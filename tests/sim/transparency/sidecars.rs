@@ -86,13 +86,15 @@ fn sidecar(
     // An upgraded connection ends with a close_notify right before the close. Real drivers write that
     // at once into an empty queue, so the simulator must neither delay nor cut it.
     let has_send_faults = protocol != Protocol::WebSocket;
+    // The same holds for the delay in a TCP relay, whose second end is followed by the close.
+    let delays_sends = has_send_faults && protocol != Protocol::Tcp && !seed.is_multiple_of(2);
     let rates = FaultRates {
         window: WINDOW,
         buffers: 256,
         cut_reads: 10,
         cut_sends: if has_send_faults { 10 } else { 0 },
         late_reads: 30,
-        sends_at_once: !has_send_faults || seed.is_multiple_of(2),
+        sends_at_once: !delays_sends,
     };
     Node::new(1, 1, Settings::default(), rates, seed, Some(publication(served.unwrap())))
 }
