@@ -273,10 +273,10 @@ impl<D: Driver> SharedFront<D> {
         if pauses.error.is_some() || !self.can_pause() {
             if let Some(now) = self.driver.try_now() {
                 handle.clock.record(now.mono);
-
-                // The other shards must still learn how much of its claim the command has used.
-                room::beside_claim(touched, || ());
             }
+
+            // The other shards must still learn how much of its claim the command has used.
+            room::beside_claim(touched, || ());
             return Nanos(0);
         }
 

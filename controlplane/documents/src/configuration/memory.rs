@@ -55,11 +55,11 @@ pub(super) fn estimate(text: &str) -> usize {
     total_bytes - exempt_bytes.unwrap_or(0)
 }
 
-/// Whether the first `kind` in the YAML or JSON of a document is Keyspace.
+/// Whether the YAML or JSON of a document has a `kind` with the value Keyspace.
 fn is_keyspace(text: &str) -> bool {
-    let Some((_, rest)) = text.split_once("kind") else { return false };
+    let mut after_kinds = text.split("kind").skip(1);
 
-    rest.trim_start_matches(['"', '\'', ':', ' ']).starts_with("Keyspace")
+    after_kinds.any(|rest| rest.trim_start_matches(['"', '\'', ':', ' ']).starts_with("Keyspace"))
 }
 
 fn estimate_document(text: &str) -> usize {
