@@ -86,7 +86,7 @@ fn sidecar(
     // An upgraded connection ends with a close_notify right before the close. Real drivers write that
     // at once into an empty queue, so the simulator must neither delay nor cut it.
     let has_send_faults = protocol != Protocol::WebSocket;
-    // The same holds for the delay in a TCP relay, whose second end is followed by the close.
+    // A TCP relay also closes right after its last close_notify.
     let delays_sends = has_send_faults && protocol != Protocol::Tcp && !seed.is_multiple_of(2);
     let rates = FaultRates {
         window: WINDOW,

@@ -4,6 +4,7 @@ use std::io::Write;
 use std::thread::sleep;
 use std::time::Duration;
 
+use support::http_node::allow_files;
 use support::machines::isolated;
 use support::resp::request;
 
@@ -29,9 +30,10 @@ fn add_members(container: &Container, name: &str) {
 #[ignore = "all: slow, needs root"]
 fn downloads_that_stall_during_a_long_command_leave_it_its_room() {
     let mix = Mix { mebibytes: 256, shards: 1, evicts: false, ..Mix::new(0) };
+    allow_files(20_000);
 
     isolated(|| {
-        let (container, _backend) = start(&mix);
+        let (container, backend) = start(&mix);
         add_members(&container, "a");
         add_members(&container, "b");
         for number in 0..10 {
@@ -40,7 +42,7 @@ fn downloads_that_stall_during_a_long_command_leave_it_its_room() {
 
         let route = TCP_ROUTE.parse().expect("an address");
         let mut downloads: Vec<_> = (0..DOWNLOADS).map(|_| connect(route).unwrap()).collect();
-        sleep(Duration::from_secs(2)); // the backend's short queue delays some of their connections
+        container.expect("all are relayed", || backend.accepted() >= DOWNLOADS as u64);
 
         let mut client = connect(container.node.resp).unwrap();
         client.set_read_timeout(Some(SOON)).unwrap();
