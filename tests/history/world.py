@@ -103,6 +103,14 @@ class World:
 
         return found or self.campaign.defects()
 
+    def unexpected_problems(self) -> list[str]:
+        """The problems in `status`, except for schedules that still wait for a day that a clock has shown."""
+        problems = self.deployment.problems()
+        if self.calendar.day >= self.calendar.latest_day_shown:
+            return problems
+
+        return [problem for problem in problems if not problem.startswith("job_schedule_held:")]
+
     def await_health(self) -> None:
         """Waits until everything works, and `status` agrees."""
         since = time.monotonic()
@@ -122,7 +130,7 @@ class World:
         while True:
             time.sleep(2)
             defects = find_defects()
-            problems = self.deployment.problems()
+            problems = self.unexpected_problems()
             if (problems and is_report_enough) or not (defects or problems):
                 return
 
