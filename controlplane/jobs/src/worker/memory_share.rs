@@ -1,7 +1,8 @@
 //! Makes the requests of jobs wait while the node has no room for their buffers.
 //!
 //! A request allocates most of its memory long after it has started, when the response arrives. So each
-//! has an [`Allowance`], and a further one starts only if there is room for all of them.
+//! has an [`Allowance`], and a further one starts only if all of them fit into half of the room. Other
+//! threads do not see the allowances, and may be granted the same room meanwhile.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -68,7 +69,7 @@ impl AllowanceTotals {
         let need = if self.by_job.contains_key(job) { Need::Write } else { Need::Work };
 
         // One request always runs, so that a full node can work off its tasks.
-        if self.requests > 0 && !room::has(need, self.bytes + bytes) {
+        if self.requests > 0 && !room::has(need, 2 * (self.bytes + bytes)) {
             return false;
         }
 
@@ -80,7 +81,7 @@ impl AllowanceTotals {
 
     /// Counts a long body and sets its `unread` bytes, unless it must wait. One always has room.
     fn try_read_long_body(&mut self, unread: &mut PendingBytes) -> bool {
-        if self.long_bodies > 0 && !room::has(Need::Work, self.bytes + LONG_BODY_BYTES) {
+        if self.long_bodies > 0 && !room::has(Need::Write, self.bytes + LONG_BODY_BYTES) {
             return false;
         }
 
@@ -288,7 +289,7 @@ mod tests {
 
         room::with_source(full, || {
             let hung = start_all(&SHARE, "hung");
-            assert_eq!(hung.len(), 63);
+            assert_eq!(hung.len(), 31);
             assert_eq!(start_all(&SHARE, "other").len(), 1);
         });
         assert_eq!(start_all(&SHARE, "hung").len(), 1_024);
