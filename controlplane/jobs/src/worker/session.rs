@@ -14,8 +14,9 @@ use crate::scheduler::Offer;
 use crate::state::RunId;
 
 const MAX_RESULTS_PER_HEARTBEAT: usize = 5_000;
-/// Maximum total size of the result texts in one heartbeat. JSON can make them six times as long.
-const MAX_RESULT_BYTES: usize = 1 << 20;
+/// Maximum total size of the result texts in one heartbeat, as JSON. The scheduler cannot refuse a
+/// result, so their copies for its log must fit into the reserve of a full node.
+const MAX_RESULT_BYTES: usize = 256 << 10;
 const MAX_CHUNKS_PER_HEARTBEAT: usize = 8;
 /// How long a worker tries to deliver its last results when it exits.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
@@ -210,9 +211,40 @@ fn next_batch(results: &[AttemptResult]) -> Vec<AttemptResult> {
     let fits = |result: &&AttemptResult| {
         let had_room = bytes < MAX_RESULT_BYTES;
         let outputs: usize =
-            result.outputs.iter().map(|(key, value)| key.len() + value.len()).sum();
-        bytes += result.detail.len() + result.output_tail.len() + outputs;
+            result.outputs.iter().map(|(key, value)| key.len() + escaped_len(value)).sum();
+        bytes += escaped_len(&result.detail) + escaped_len(&result.output_tail) + outputs;
         had_room
     };
     results.iter().take(MAX_RESULTS_PER_HEARTBEAT).take_while(fits).cloned().collect()
+}
+
+/// The length of `text` in JSON, at most. A control character takes up to six bytes.
+fn escaped_len(text: &str) -> usize {
+    let byte_len = |byte| match byte {
+        b'"' | b'\\' | b'\n' => 2,
+        ..b' ' => 6,
+        _ => 1,
+    };
+
+    text.bytes().map(byte_len).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::MAX_TAIL_BYTES;
+    use crate::state::{Ending, FencingToken};
+
+    #[test]
+    fn a_batch_of_binary_outputs_is_as_short_as_one_of_texts() {
+        for character in ["a", "\"", "\0"] {
+            let mut result = AttemptResult::new(FencingToken(1), Ending::Succeeded, "");
+            result.output_tail = character.repeat(MAX_TAIL_BYTES);
+
+            let batch = next_batch(&vec![result; 1_000]);
+            let bytes = serde_json::to_vec(&batch).unwrap().len();
+
+            assert!(bytes.abs_diff(MAX_RESULT_BYTES) < MAX_RESULT_BYTES / 10, "{bytes}");
+        }
+    }
 }
