@@ -25,7 +25,7 @@ use super::scheduler::{RequestError, Scheduler, TaskMetrics};
 use super::sessions::Sessions;
 use super::state::{RunId, WorkerId};
 use super::step_detector::StepDetector;
-use super::tasks::NewTask;
+use super::tasks::{NewTask, reserve_for_commit};
 
 /// The `tracing` target of this module. It must stay stable, because users' log filters and JSON
 /// log consumers depend on it.
@@ -303,8 +303,18 @@ impl<L: Log + 'static> SchedulerThread<L> {
                     lock(&self.shared.results).by_job.remove(job);
                 }
             }
-            let answered = response(&mut self.scheduler, call, now);
-            self.replies.push(Box::new(move || _ = reply.send(answered)));
+
+            let replicated_tasks = call.new_tasks().filter(|_| self.shared.member.get().is_some());
+            let reserved = replicated_tasks.map(reserve_for_commit).transpose();
+            let answered = match &reserved {
+                Ok(_) => response(&mut self.scheduler, call, now),
+                Err(error) => Err(JobError { status: error.status(), message: error.to_string() }),
+            };
+
+            self.replies.push(Box::new(move || {
+                drop(reserved);
+                _ = reply.send(answered);
+            }));
         }
         self.report_disk_refusals();
     }

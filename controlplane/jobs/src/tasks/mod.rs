@@ -10,6 +10,7 @@
 //! A task is a run only shortly before and during an attempt. Otherwise it is a row of `table`.
 
 pub(crate) mod backup;
+mod commit_room;
 mod ids;
 pub(crate) mod memory;
 mod outcomes;
@@ -19,6 +20,7 @@ mod table;
 mod task;
 mod waiting;
 
+pub(crate) use self::commit_room::reserve_for_commit;
 pub(crate) use self::ids::ID_RETENTION;
 pub(crate) use self::request::{Admission, Usage, bounded_tasks};
 pub use self::request::{
