@@ -26,8 +26,8 @@ impl FootprintEstimator for TaskEstimator {
     }
 }
 
-/// The reserve is a quarter below that of the scheduler, so that an estimate that is slightly too high
+/// The reserve is a third below that of the scheduler, so that an estimate that is slightly too high
 /// does not keep out a member of the scheduler's size.
 pub(super) fn footprint(size: TableSize) -> Footprint {
-    Footprint { resident: size.memory() as u64, reserve: size.needed_for_change() as u64 / 4 * 3 }
+    Footprint { resident: size.memory() as u64, reserve: size.needed_for_change() as u64 / 3 * 2 }
 }
