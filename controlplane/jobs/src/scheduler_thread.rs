@@ -25,7 +25,7 @@ use super::scheduler::{RequestError, Scheduler, TaskMetrics};
 use super::sessions::Sessions;
 use super::state::{RunId, WorkerId};
 use super::step_detector::StepDetector;
-use super::tasks::{NewTask, reserve_for_commit};
+use super::tasks::NewTask;
 
 /// The `tracing` target of this module. It must stay stable, because users' log filters and JSON
 /// log consumers depend on it.
@@ -273,6 +273,8 @@ impl<L: Log + 'static> SchedulerThread<L> {
         self.disk_limits.set(self.shared.worker(), self.shared.disk.limit());
         self.scheduler.disk_room.limit = self.disk_limits.lowest();
 
+        self.scheduler.commit_room.is_replicated = self.shared.member.get().is_some();
+
         let mut task_bytes = 0;
         for (call, reply) in std::mem::take(&mut self.early) {
             if awaits_nodes(&call, missing_nodes) {
@@ -303,18 +305,8 @@ impl<L: Log + 'static> SchedulerThread<L> {
                     lock(&self.shared.results).by_job.remove(job);
                 }
             }
-
-            let replicated_tasks = call.new_tasks().filter(|_| self.shared.member.get().is_some());
-            let reserved = replicated_tasks.map(reserve_for_commit).transpose();
-            let answered = match &reserved {
-                Ok(_) => response(&mut self.scheduler, call, now),
-                Err(error) => Err(JobError { status: error.status(), message: error.to_string() }),
-            };
-
-            self.replies.push(Box::new(move || {
-                drop(reserved);
-                _ = reply.send(answered);
-            }));
+            let answered = response(&mut self.scheduler, call, now);
+            self.replies.push(Box::new(move || _ = reply.send(answered)));
         }
         self.report_disk_refusals();
     }
@@ -386,6 +378,12 @@ impl<L: Log + 'static> SchedulerThread<L> {
         let is_report_due = self.waiting.1.elapsed() >= WAITING_INTERVAL;
         if is_report_due {
             self.store_disk_limits();
+        }
+
+        // The replies run once the commit has ended.
+        let reserved = self.scheduler.commit_room.take();
+        if !reserved.is_empty() {
+            self.replies.push(Box::new(move || drop(reserved)));
         }
 
         let (changes, effects) = self.scheduler.take();

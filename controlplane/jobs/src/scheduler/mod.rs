@@ -175,6 +175,7 @@ pub struct Scheduler {
     /// The result that a worker has just reported, while it is processed.
     reported: Option<Reported>,
     pub(crate) memory_limits: crate::tasks::memory::MemberLimits,
+    pub(crate) commit_room: crate::tasks::CommitRoom,
     /// The highest ID of a webhook notification that was delivered or abandoned.
     last_notification: u64,
     watched: Watched,
@@ -278,6 +279,7 @@ impl Scheduler {
             disk_room: DiskRoom::default(),
             reported: None,
             memory_limits: Default::default(),
+            commit_room: Default::default(),
             last_notification: 0,
             watched: Watched::default(),
             pending_restore: PendingRestore::default(),

@@ -2,24 +2,52 @@
 
 use base::room::{Need, Reservation, STEP_BYTES};
 
+use super::TaskError;
 use super::memory::TASK_MEMORY;
-use super::{NewTask, TaskError};
 
 /// The measured copies of a task beyond those of its request: in the entry of the log, in the log's file,
 /// on the way to two members, and in the committed state.
 const COPIES: usize = 7;
 
-/// Reserves the memory for committing `tasks` in a cluster.
-pub(crate) fn reserve_for_commit(tasks: &[NewTask]) -> Result<Reservation, TaskError> {
-    let bytes = COPIES * tasks.iter().map(NewTask::size).sum::<usize>();
-    if bytes < STEP_BYTES {
-        return Ok(Reservation::default());
+/// The room for the new tasks of the next commit.
+#[derive(Debug, Default)]
+pub(crate) struct CommitRoom {
+    /// Whether commits go through Raft. A standalone node makes few copies.
+    pub(crate) is_replicated: bool,
+    reserved: Reservation,
+    /// The copies of admitted tasks that do not yet add up to a step.
+    unasked_bytes: usize,
+}
+
+impl CommitRoom {
+    /// Reserves the memory for committing new tasks of `task_bytes`.
+    pub(crate) fn admit(&mut self, task_bytes: usize) -> Result<(), TaskError> {
+        if !self.is_replicated {
+            return Ok(());
+        }
+
+        let bytes = self.unasked_bytes + COPIES * task_bytes;
+        if bytes < STEP_BYTES {
+            self.unasked_bytes = bytes;
+            return Ok(());
+        }
+
+        let Some(reservation) = Reservation::new(Need::Work, bytes) else {
+            TASK_MEMORY.count_refusal(None, None);
+            return Err(TaskError::OutOfMemory);
+        };
+
+        self.reserved.merge(reservation);
+        self.unasked_bytes = 0;
+        Ok(())
     }
 
-    Reservation::new(Need::Work, bytes).ok_or_else(|| {
-        TASK_MEMORY.count_refusal(None, None);
-        TaskError::OutOfMemory
-    })
+    /// Takes the room of the admitted tasks. Their commit holds it until it has ended.
+    pub(crate) fn take(&mut self) -> Reservation {
+        self.unasked_bytes = 0;
+
+        std::mem::take(&mut self.reserved)
+    }
 }
 
 #[cfg(test)]
@@ -29,15 +57,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_node_commits_short_tasks_and_refuses_a_megabyte() {
+    fn only_a_full_leader_refuses_a_megabyte_of_tasks() {
         const UNIT: u64 = 2 << 20;
         let full =
             || Some(Room { free: 5 * UNIT, unit: UNIT, has_mostly_keys: true, kept_for_copies: 0 });
-        let task = NewTask { body: Some("x".repeat(20_000)), ..NewTask::default() };
+        let mut leader = CommitRoom { is_replicated: true, ..CommitRoom::default() };
 
         room::with_source(full, || {
-            assert!(reserve_for_commit(&vec![task.clone(); 10]).is_ok());
-            assert!(matches!(reserve_for_commit(&vec![task; 50]), Err(TaskError::OutOfMemory)));
+            assert_eq!(CommitRoom::default().admit(1 << 20), Ok(()));
+            assert_eq!(leader.admit(1 << 20), Err(TaskError::OutOfMemory));
+            assert!(leader.take().is_empty());
+
+            // Small requests add up.
+            assert_eq!([5_000; 2].map(|bytes| leader.admit(bytes)), [Ok(()), Ok(())]);
+            assert!(!leader.take().is_empty());
         });
     }
 }

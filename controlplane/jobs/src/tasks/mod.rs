@@ -20,7 +20,7 @@ mod table;
 mod task;
 mod waiting;
 
-pub(crate) use self::commit_room::reserve_for_commit;
+pub(crate) use self::commit_room::CommitRoom;
 pub(crate) use self::ids::ID_RETENTION;
 pub(crate) use self::request::{Admission, Usage, bounded_tasks};
 pub use self::request::{
