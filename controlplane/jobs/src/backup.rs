@@ -2,11 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use base::room::{self, Need, STEP_BYTES};
 use documents::schedule::JobName;
 use serde::de::DeserializeOwned;
 
 use super::calls::{JobError, Reply, SchedulerCall};
 use super::job_state::{JobState, lock};
+use super::listing_room::NO_ROOM_STATUS;
 use super::replication::log_file::LogFile;
 use super::scheduler::{
     ExportedRuns, Restore, RestoredRuns, RestoredTasks, RunRestoreStep, TaskRestoreStep,
@@ -14,6 +16,7 @@ use super::scheduler::{
 use super::service::JobService;
 use super::state::{Change, State};
 use super::tasks::backup::{ExportedTasks, TaskCursor};
+use super::tasks::memory::REQUEST_COPIES;
 
 impl JobService {
     /// Returns the paused jobs from this node's local state. Needs neither a quorum nor a working
@@ -84,6 +87,9 @@ impl JobService {
 
     /// Carries out a step of restoring the schedules and runs of a backup.
     pub fn restore_runs(&self, step: &RunRestoreStep) -> Result<RestoredRuns, JobError> {
+        let (RunRestoreStep::Schedules { page, .. } | RunRestoreStep::Unfinished { page }) = step;
+        check_room_for_copies(page)?;
+
         block_on(self.shared.wait_until_started())?;
         self.start_scheduler().map_err(JobError::unavailable)?;
 
@@ -92,11 +98,26 @@ impl JobService {
 
     /// Carries out a step of restoring the tasks of a backup.
     pub fn restore_tasks(&self, step: &TaskRestoreStep) -> Result<RestoredTasks, JobError> {
+        if let TaskRestoreStep::Import { rows, .. } = step {
+            check_room_for_copies(rows)?;
+        }
+
         block_on(self.shared.wait_until_started())?;
         self.start_scheduler().map_err(JobError::unavailable)?;
 
         decode(block_on(self.shared.ask(SchedulerCall::RestoreTasks(step.clone())))?)
     }
+}
+
+/// Checks that this node has room for the copies of a backup's page on its way to the scheduler.
+fn check_room_for_copies(page: &str) -> Result<(), JobError> {
+    if page.len() < STEP_BYTES || room::has(Need::Work, REQUEST_COPIES * page.len()) {
+        return Ok(());
+    }
+
+    let message = "the node has no memory left for the backup's tasks and runs; see \
+        `corelane status --budgets`";
+    Err(JobError { status: NO_ROOM_STATUS, message: message.into() })
 }
 
 impl JobState {

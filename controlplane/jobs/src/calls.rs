@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
 use super::api::JobRequest;
+use super::listing_room::NO_ROOM_STATUS;
 use super::queues::api::{TaskAction, TaskFilter, TaskRequest};
 use super::scheduler::{
     BackfillRange, JobSearch, RequestError, Restore, RunFilter, RunRestoreStep, TaskRestoreStep,
@@ -136,7 +137,12 @@ pub struct JobError {
 
 impl From<RequestError> for JobError {
     fn from(error: RequestError) -> Self {
-        let status = if let RequestError::Task(error) = &error { error.status() } else { 409 };
+        let status = match &error {
+            RequestError::Task(error) => error.status(),
+            RequestError::NoRoom(_) => NO_ROOM_STATUS,
+            _ => 409,
+        };
+
         Self { status, message: error.to_string() }
     }
 }

@@ -6,7 +6,7 @@ use crate::calls::{JobError, SchedulerCall};
 use crate::scheduler::{MAX_LISTED_TASKS, Scheduler};
 use crate::state::State;
 
-/// The status of a call whose reply does not fit.
+/// The status of a call that does not fit into memory, or whose reply does not.
 pub(crate) const NO_ROOM_STATUS: u16 = 429;
 
 /// The peak of a listed run or task: its status, the tree of JSON values, and the text for another node.

@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 use super::api::{JobRequest, OutputPart, RunList, Submitted};
 use super::calls::{AttemptList, JobError, SchedulerCall};
 use super::job_state::JobState;
+use super::listing_room::NO_ROOM_STATUS;
 use super::protocol::OutputRequest;
 use super::queues::api::{TaskFilter, TaskPage, TaskRequest, TaskStatus};
 use super::queues::intake::TaskRejection;
@@ -167,7 +168,14 @@ impl JobQueries {
         job: String,
         tasks: Vec<NewTask>,
     ) -> Result<Vec<Result<RunId, TaskRejection>>, JobError> {
-        self.ask_new(SchedulerCall::EnqueueEach(job, tasks.into())).await
+        let count = tasks.len();
+
+        match self.ask_new(SchedulerCall::EnqueueEach(job, tasks.into())).await {
+            Err(error) if error.status == NO_ROOM_STATUS => {
+                Ok(vec![Err(TaskRejection::Full); count])
+            }
+            results => results,
+        }
     }
 
     /// Lists one page of a job's tasks.

@@ -380,7 +380,7 @@ impl<L: Log + 'static> SchedulerThread<L> {
             self.store_disk_limits();
         }
 
-        // The replies run once the commit has ended.
+        // The reservation must last until the commit has ended, which is when the replies run.
         let reserved = self.scheduler.commit_room.take();
         if !reserved.is_empty() {
             self.replies.push(Box::new(move || drop(reserved)));
@@ -391,7 +391,7 @@ impl<L: Log + 'static> SchedulerThread<L> {
         let state = self.scheduler.state();
         let jobs = state.job_count() - state.absent_count();
         let history_bytes = state.history_bytes();
-        crate::TASK_MEMORY.measure(state.tasks());
+        crate::TASK_MEMORY.measure(state);
         let workers = self.scheduler.reachable();
         if is_report_due {
             self.waiting = (self.scheduler.waiting_for_workers(), Instant::now());

@@ -8,7 +8,7 @@ use axum::response::Response;
 use base::room::{self, Need, Reservation, STEP_BYTES};
 use documents::resources::MAX_FILE;
 use http_body_util::BodyExt;
-use jobs::MAX_TASK_REQUEST_BYTES;
+use jobs::{MAX_TASK_REQUEST_BYTES, REQUEST_COPIES};
 
 use super::jobs::rejection;
 use super::routes;
@@ -18,9 +18,6 @@ pub(super) const MAX_CONTROL_BYTES: usize = 2 * MAX_FILE as usize;
 /// The copies of such a body until its handler asks for room: unescaped, and parsed.
 const CONTROL_COPIES: usize = 2;
 const NO_ROOM: &str = "the node has no memory left for a request of this size; `corelane status --budgets` shows its use";
-
-/// The copies of a body until the scheduler has counted its tasks: parsed, packed, and for the log.
-const COPIES: usize = 4;
 
 /// Rejects a long request with 429 if the node has no room for it. A short one always passes, so that
 /// the tasks of a full node can be deleted.
@@ -37,7 +34,9 @@ pub(super) async fn ask_for_room(request: Request, next: Next) -> Response {
     };
 
     let reservation = match bytes.len() {
-        STEP_BYTES..=MAX_TASK_REQUEST_BYTES => Reservation::new(Need::Work, COPIES * bytes.len()),
+        STEP_BYTES..=MAX_TASK_REQUEST_BYTES => {
+            Reservation::new(Need::Work, REQUEST_COPIES * bytes.len())
+        }
         _ => Some(Reservation::default()),
     };
     let Some(_reservation) = reservation else { return no_room() };

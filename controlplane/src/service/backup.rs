@@ -196,7 +196,7 @@ impl ControlPlane {
         }
 
         self.jobs.restore_tasks(step).map_err(|error| match error.status {
-            409 | 501 => WriteError::Refused(error.message),
+            409 | 429 | 501 => WriteError::Refused(error.message),
             _ => unavailable(error),
         })
     }
@@ -211,7 +211,7 @@ impl ControlPlane {
         self.cluster()?;
 
         self.jobs.restore_runs(step).map_err(|error| match error.status {
-            409 => WriteError::Refused(error.message),
+            409 | 429 => WriteError::Refused(error.message),
             501 => WriteError::Plan(PlanError::Missing("an older release schedules jobs".into())),
             _ => unavailable(error),
         })

@@ -211,7 +211,7 @@ impl CommittedState {
     /// Publishes the size of the tasks. Before the first epoch, the standalone state has more of them.
     fn measure(&self) {
         if self.epoch > 0 {
-            crate::TASK_MEMORY.measure(self.state.tasks());
+            crate::TASK_MEMORY.measure(&self.state);
         }
     }
 

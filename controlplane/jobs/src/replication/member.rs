@@ -3,13 +3,15 @@
 //! The group's leader keeps its members and voters in sync with the configuration group.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::room::{Need, Reservation, STEP_BYTES};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use net::peer_services::JOB_CALLS;
-use raft::peer::{CallRejection, Caller, Endpoint, Peer, Service};
+use raft::peer::{Body, CallRejection, Caller, Endpoint, Peer, Service};
 use raft::{Group, GroupStatus, NodeId, ProposeError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -17,13 +19,17 @@ use tokio::runtime::Handle;
 
 use super::clocks::{CLOCK, VoterClocks};
 use super::group::JobsMachine;
+use crate::calls::Reply;
 use crate::disk_budget::MAKE_ROOM;
 use crate::job_state::{JobState, SchedulerLocation};
 use crate::protocol::{
     ASK, FLEET_SIZE, HAND_OVER, HEARTBEAT, LIGHT_OUTPUT, OUTPUT, POLL, ProtocolError, RELAY_ALIVE,
     RELAY_COLLECT, RELAY_SUBMIT,
 };
+use crate::scheduler::RequestError;
 use crate::state::WorkerId;
+use crate::tasks::TaskError;
+use crate::{REQUEST_COPIES, TASK_MEMORY};
 
 const LOG_TARGET: &str = "controlplane::jobs::member";
 
@@ -198,6 +204,34 @@ impl Service for JobState {
         body: Vec<u8>,
     ) -> BoxFuture<'_, Result<Vec<u8>, CallRejection>> {
         async move { self.answer_call(caller, call, &body).await }.boxed()
+    }
+
+    /// Asks for room before it reads a long request that another node has forwarded.
+    fn receive<'a>(
+        &'a self,
+        caller: Caller,
+        call: u8,
+        body: Body<'a>,
+    ) -> BoxFuture<'a, io::Result<Result<Vec<u8>, CallRejection>>> {
+        async move {
+            let bytes = body.length() as usize;
+            let reservation = if call == ASK && bytes >= STEP_BYTES {
+                Reservation::new(Need::Work, bytes.saturating_mul(REQUEST_COPIES))
+            } else {
+                Some(Reservation::default())
+            };
+
+            let Some(_reservation) = reservation else {
+                TASK_MEMORY.count_refusal(None, None);
+                body.discard().await?;
+
+                let reply: Reply = Err(RequestError::Task(TaskError::OutOfMemory).into());
+                return Ok(written(&reply).map_err(CallRejection::from));
+            };
+
+            Ok(self.respond(caller, call, body.read().await?).await)
+        }
+        .boxed()
     }
 }
 

@@ -200,7 +200,9 @@ impl Scheduler {
                  spec.allowMaskedOutputs: true on this job to pass it on with ***"
             );
         }
-        if let Err(error) = check_outputs(&self.model, run, &result.outputs) {
+        let checked = check_outputs(&self.model, run, &result.outputs)
+            .and_then(|()| self.admit_outputs(&result.outputs));
+        if let Err(error) = checked {
             result.outputs.clear();
             if result.ending == Ending::Succeeded {
                 (result.ending, result.detail) = (Ending::Failed, error.to_string());

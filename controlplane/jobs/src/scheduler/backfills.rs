@@ -16,6 +16,7 @@ use super::cancellation::BACKFILL_CANCELLED;
 use super::model::Model;
 use super::open_failures::is_open_failure;
 use super::request_error::{RequestError, UnknownJob};
+use super::run_room::RunsSize;
 use super::spec_cache::KnownJob;
 use crate::state::{Cause, Run, RunId};
 
@@ -195,6 +196,7 @@ impl Scheduler {
         self.ensure_place(&name)?;
         let Selection { due, mut instants, .. } =
             self.select_instants(&name, from..=to, rerun, now)?;
+        self.admit_runs(&name, RunsSize::of_starts(&self.model, &name, due.len()))?;
 
         let first = self.model.state.next_run();
         for (after, at) in due {

@@ -51,13 +51,17 @@ impl StepContext {
 #[error("the values for CORELANE_INPUTS have more than {MAX_INPUTS_BYTES} bytes")]
 pub(super) struct InputsTooLarge;
 
-/// Error: the output values that an attempt has reported exceed their size limit.
+/// Error: the output values that an attempt has reported exceed their size limit, or the free memory.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum OutputsTooLarge {
     #[error("the file in CORELANE_OUTPUT has more than {MAX_OUTPUTS_BYTES} bytes")]
     Values,
     #[error("the lists of all items have more than {MAX_LISTS_BYTES} bytes (withItemsFrom)")]
     Lists,
+    #[error(
+        "a node has no memory left for the lists in CORELANE_OUTPUT; `corelane status --budgets` shows its use"
+    )]
+    NoRoom,
 }
 
 /// What the dependencies of a step have produced, keyed by job and root run of the dependency

@@ -11,6 +11,7 @@ use super::model::Model;
 use super::open_failures::repeats_failure;
 use super::pipelines::{PIPELINE_CANCELLED, edit_pipeline};
 use super::queue::Turn;
+use super::run_room::RunsSize;
 use super::{Effect, EndedRun, Scheduler, absent, returning};
 use crate::queues::{MAX_RETRY_AFTER, Verdict};
 use crate::state::{Cause, Change, Ending, Part, Phase, Run, RunId};
@@ -57,6 +58,13 @@ impl Scheduler {
             },
             _ => None,
         };
+        if let Some(items) = &listed
+            && let Err(error) = self.admit_runs(job, RunsSize::of_items(items))
+        {
+            let end = (Ending::Failed, error.to_string());
+            return self.end_without_items(job, (scheduled, cause), end, now);
+        }
+
         let replaces =
             spec.as_ref().is_some_and(|spec| spec.policy.concurrency == ConcurrencyPolicy::Replace);
         let mut older: Vec<RunId> = match replaces {

@@ -47,6 +47,7 @@ mod returning;
 mod run_backup;
 mod run_index;
 mod run_pages;
+mod run_room;
 mod sensors;
 mod spec_cache;
 pub(super) mod standby;

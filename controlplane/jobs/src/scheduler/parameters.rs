@@ -12,6 +12,7 @@ use jiff::Timestamp;
 
 use super::fan_out::{InputsCache, mentions_inputs};
 use super::model::Model;
+use super::run_room::RunsSize;
 use super::workspaces::can_use_workspace;
 use super::{RequestError, Scheduler};
 use crate::state::{Cause, Change, Run, RunId};
@@ -214,6 +215,10 @@ impl Scheduler {
         {
             return Err(RequestError::NeedsWorkspace { job: name, root: root.spec.name.clone() });
         }
+
+        let runs = RunsSize::of_starts(&self.model, &name, 1) + RunsSize::of_values(parameters);
+        self.admit_runs(&name, runs)?;
+
         let first = self.create(&name, scheduled, None, Cause::Request, now);
         if !parameters.is_empty() {
             self.record(Change::Parameters(first, parameters.clone()));

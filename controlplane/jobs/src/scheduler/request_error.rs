@@ -5,6 +5,7 @@ use jiff::Timestamp;
 
 use super::assignment::UnknownWorker;
 use super::parameters::ParameterError;
+use super::run_room::NoRoomForRuns;
 use super::status::NO_WORKER;
 use crate::state::{Ending, RunId};
 use crate::tasks::TaskError;
@@ -31,6 +32,8 @@ pub enum RequestError {
     Parameter(#[from] ParameterError),
     #[error(transparent)]
     Task(#[from] TaskError),
+    #[error(transparent)]
+    NoRoom(#[from] NoRoomForRuns),
     #[error("{job} needs the JobPool {pool}, which does not exist")]
     MissingPool { job: JobName, pool: JobName },
     #[error("{0} is a command, and {NO_WORKER}")]

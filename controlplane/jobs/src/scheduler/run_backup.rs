@@ -341,7 +341,9 @@ impl Scheduler {
     ) -> Result<RestoredRuns, RunRestoreError> {
         let (RunRestoreStep::Schedules { page, .. } | RunRestoreStep::Unfinished { page }) = step;
         let used = self.model.state.tasks().usage();
-        self.memory_limits.admit_restore(used, BYTES_PER_PAGE_BYTE * page.len())?;
+        let added = BYTES_PER_PAGE_BYTE * page.len();
+        self.memory_limits.admit_restore(used, added)?;
+        self.commit_room.admit(added).map_err(|_| NoRoomToRestore::Scheduler)?;
 
         let mut restored = RestoredRuns::default();
         for saved in serde_json::from_str::<Vec<SavedJob>>(page)? {

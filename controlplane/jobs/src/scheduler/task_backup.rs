@@ -209,6 +209,9 @@ impl Scheduler {
             return Ok(restored);
         }
 
+        // Checking the rows copies them several times.
+        self.commit_room.admit(rows.len()).map_err(|_| NoRoomToRestore::Scheduler)?;
+
         let table = self.model.state.tasks();
         let groups = select_new(table, rows, progress.last_run, &mut progress.collisions)?;
 

@@ -51,7 +51,7 @@ impl Scheduler {
         if let Some(rows) = rows {
             self.memory_limits.admit(self.model.state.tasks().usage(), added, &job)?;
             self.disk_room.admit(self.model.state.tasks().usage(), added)?;
-            self.commit_room.admit(added.bytes)?;
+            self.commit_room.admit_tasks(added.bytes)?;
             if !self.model.state.tasks().of(&job).is_some_and(JobTasks::has_unfinished) {
                 self.queues.clear_health(&job);
             }

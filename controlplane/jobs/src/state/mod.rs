@@ -152,6 +152,11 @@ impl State {
         self.runs.contains(run)
     }
 
+    /// The memory that must stay free so that all unfinished runs other than tasks can be cancelled.
+    pub(crate) fn needed_for_cancel(&self) -> usize {
+        self.runs.needed_for_cancel()
+    }
+
     /// The approximate memory of all runs, with their stored output.
     pub(crate) fn history_bytes(&self) -> usize {
         let results = self.outputs.bytes() + self.lists.bytes();

@@ -11,12 +11,16 @@ use std::sync::Arc;
 use documents::packed_map::{put_number, take_number};
 
 use super::packed_run::{pack, unpack};
-use super::run::{Run, RunId};
+use super::run::{Cause, Run, RunId};
 
 /// Number of consecutive run numbers in one chunk. A read scans a chunk, and a write copies it.
 const CHUNK_RUNS: u64 = 32;
 /// The memory of a chunk or of an unpacked run besides its content: its allocations and its entry.
 const OVERHEAD_BYTES: usize = 96;
+/// The measured peak on a leader for each run that `job cancel --all` ends, besides its data.
+const CANCEL_BYTES: usize = 1 << 10;
+/// The copies of a run's item and parameters at that peak: packed in two states, and in replaced chunks.
+const CANCEL_COPIES: usize = 3;
 
 /// Clones share their data, and copy it on write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -26,6 +30,23 @@ pub(super) struct Runs {
     /// the bytes of each of its runs, in order. None is empty.
     chunks: BTreeMap<u64, Arc<[u8]>>,
     chunk_bytes: usize,
+    /// The sum of [`cancel_bytes`] of the unpacked runs.
+    needed_for_cancel: usize,
+}
+
+/// The further memory while a run is cancelled together with all others. Tasks have a reserve of their
+/// own, and a schedule builds no backlog.
+fn cancel_bytes(run: &Run) -> usize {
+    let is_finished = run.ending().is_some() && !run.open;
+    if is_finished || run.task.is_some() || run.cause == Cause::Schedule {
+        return 0;
+    }
+
+    let item_bytes = run.part.as_ref().map_or(0, |part| part.item.len());
+    let parameter_bytes: usize =
+        run.parameters.iter().map(|(name, value)| name.len() + value.len()).sum();
+
+    CANCEL_BYTES + CANCEL_COPIES * (item_bytes + parameter_bytes)
 }
 
 /// A run in a chunk.
@@ -80,20 +101,30 @@ impl Runs {
         unpacked + self.chunk_bytes + self.chunks.len() * OVERHEAD_BYTES
     }
 
+    /// The memory that must stay free so that all unfinished runs can be cancelled.
+    pub(super) fn needed_for_cancel(&self) -> usize {
+        self.needed_for_cancel
+    }
+
     /// Adds or replaces a run.
     pub(super) fn insert(&mut self, id: RunId, run: Run) {
         let packed = pack(&run);
         self.set_packed(id, packed.as_deref());
 
-        match packed {
+        let replaced = match packed {
             Some(_) => self.unpacked.remove(&id),
-            None => self.unpacked.insert(id, run.into()),
+            None => {
+                self.needed_for_cancel += cancel_bytes(&run);
+                self.unpacked.insert(id, run.into())
+            }
         };
+        self.needed_for_cancel -= replaced.map_or(0, |run| cancel_bytes(&run));
     }
 
     pub(super) fn remove(&mut self, id: RunId) {
-        if self.unpacked.remove(&id).is_none() {
-            self.set_packed(id, None);
+        match self.unpacked.remove(&id) {
+            Some(run) => self.needed_for_cancel -= cancel_bytes(&run),
+            None => self.set_packed(id, None),
         }
     }
 
@@ -106,10 +137,15 @@ impl Runs {
             return Some(result);
         };
 
+        self.needed_for_cancel -= cancel_bytes(run);
         let result = change(run);
-        if let Some(packed) = pack(run) {
-            self.unpacked.remove(&id);
-            self.set_packed(id, Some(&packed));
+
+        match pack(run) {
+            Some(packed) => {
+                self.unpacked.remove(&id);
+                self.set_packed(id, Some(&packed));
+            }
+            None => self.needed_for_cancel += cancel_bytes(run),
         }
         Some(result)
     }

@@ -14,7 +14,11 @@ use tokio::sync::Notify;
 use super::rows::{Row, Rows};
 use super::{TaskError, Tasks, Usage};
 use crate::job_state::lock;
-use crate::state::WorkerId;
+use crate::state::{State, WorkerId};
+
+/// The copies of a request's body until the scheduler has counted its tasks: received, parsed, packed,
+/// and for the log.
+pub const REQUEST_COPIES: usize = 4;
 
 /// The approximate memory of a task besides its data.
 pub(crate) const RECORD_BYTES: usize = 128;
@@ -135,12 +139,13 @@ impl TaskMemory {
     }
 
     /// Publishes the size of this node's tasks, so that no reader needs their lock.
-    pub(crate) fn measure(&self, tasks: &Tasks) {
-        let size = TableSize::of(tasks);
+    pub(crate) fn measure(&self, state: &State) {
+        let size = TableSize::of(state.tasks());
+        let needed_for_change = size.needed_for_change() + state.needed_for_cancel();
 
         self.held.store(size.memory() as u64, Relaxed);
         self.outcomes.store(size.outcome_bytes() as u64, Relaxed);
-        self.needed_for_change.store(size.needed_for_change() as u64, Relaxed);
+        self.needed_for_change.store(needed_for_change as u64, Relaxed);
     }
 
     /// The memory of this node's tasks, with the outcomes of those that are gone.
@@ -152,7 +157,8 @@ impl TaskMemory {
         self.outcomes.load(Relaxed)
     }
 
-    /// The memory that must stay free so that all tasks can be deleted, or move into a cluster.
+    /// The memory that must stay free so that all tasks and runs can be cancelled, or the tasks move into a
+    /// cluster.
     pub fn needed_for_change(&self) -> u64 {
         self.needed_for_change.load(Relaxed)
     }
@@ -240,9 +246,13 @@ impl MemberLimits {
     /// Whether this node and each member have room for `bytes`. Tasks that a member has yet to get do
     /// not count, since they use up its offer long before its memory.
     pub(crate) fn have_room(&self, bytes: usize) -> bool {
-        let offers = self.current().map(|(_, memory)| memory.offer);
+        TASK_MEMORY.offer().is_none_or(|offer| bytes as u64 <= offer)
+            && self.member_without_room(bytes).is_none()
+    }
 
-        offers.chain(TASK_MEMORY.offer()).all(|offer| bytes as u64 <= offer)
+    /// The other member for which [`Self::have_room`] fails, if any.
+    pub(crate) fn member_without_room(&self, bytes: usize) -> Option<WorkerId> {
+        self.current().find(|(_, memory)| bytes as u64 > memory.offer).map(|(node, _)| node)
     }
 
     /// A member on which all tasks may not grow to `needed` bytes.

@@ -14,8 +14,8 @@ use crate::scheduler::Offer;
 use crate::state::RunId;
 
 const MAX_RESULTS_PER_HEARTBEAT: usize = 5_000;
-/// Maximum total size of the result texts in one heartbeat, as JSON. The scheduler cannot refuse a
-/// result, so their copies for its log must fit into the reserve of a full node.
+/// Maximum total size of the result texts in one heartbeat, as JSON. The scheduler asks for room
+/// only for long lists, so the log's copies of the other texts must fit into the reserve of a full node.
 const MAX_RESULT_BYTES: usize = 256 << 10;
 const MAX_CHUNKS_PER_HEARTBEAT: usize = 8;
 /// How long a worker tries to deliver its last results when it exits.

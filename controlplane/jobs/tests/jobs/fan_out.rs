@@ -1,5 +1,6 @@
 //! Tests of `withItemsFrom`, and of the inputs of the step that collects the items.
 
+use base::room::{self, Room};
 use jobs::Ending::{Failed, Skipped, Succeeded};
 use jobs::RunId;
 use serde_json::{Value, json};
@@ -85,6 +86,31 @@ fn an_invalid_list_is_produced_again() {
     harness.scheduler.run_again(RunId(1), harness.now).expect("a failed graph");
     assert_eq!(harness.after(0), "list");
     assert_eq!(harness.end_with("list", Succeeded, &[("FILES", "[1, 2]")]), "each each");
+}
+
+#[test]
+fn a_full_node_fails_only_a_long_list_and_repeats_it_with_room() {
+    const UNIT: u64 = 2 << 20;
+    let full =
+        || Some(Room { free: 5 * UNIT, unit: UNIT, has_mostly_keys: true, kept_for_copies: 0 });
+    let on_full_node =
+        |list: &str| room::with_source(full, || after_list("maxActiveRuns: 1", list));
+
+    assert_eq!(running_items(&on_full_node(&json!(vec![0; 1_000]).to_string())), ["0"]);
+
+    let many_items = json!(vec![0; 10_000]).to_string();
+    let mut harness = on_full_node(&many_items);
+    let (ending, detail) = harness.newest("each");
+    assert!(ending == Some(Failed) && detail.contains("no memory left for more runs"), "{detail}");
+
+    harness.scheduler.run_again(RunId(1), harness.now).expect("a failed graph");
+    assert_eq!(harness.after(0), "list");
+    assert_eq!(harness.end_with("list", Succeeded, &[("FILES", &many_items)]), "each");
+
+    let long_items = json!(vec!["x".repeat(4_000); 300]).to_string();
+    let harness = on_full_node(&long_items);
+    let (ending, detail) = harness.newest("list");
+    assert!(ending == Some(Failed) && detail.contains("no memory left for the lists"), "{detail}");
 }
 
 #[test]

@@ -22,11 +22,15 @@ impl<'a> Body<'a> {
     }
 
     /// The length that the sender has announced.
-    pub(crate) fn length(&self) -> u64 {
+    pub fn length(&self) -> u64 {
         self.0.limit()
     }
 
-    pub(crate) async fn read(mut self) -> io::Result<Vec<u8>> {
+    /// Reads the body into memory.
+    ///
+    /// # Errors
+    /// When the connection fails, or a huge body does not fit.
+    pub async fn read(mut self) -> io::Result<Vec<u8>> {
         if self.length() > MAX_RESPONSE_BYTES && !room::has(Need::Work, self.length() as usize) {
             return Err(io::ErrorKind::OutOfMemory.into());
         }
@@ -37,7 +41,11 @@ impl<'a> Body<'a> {
         self.finish(bytes)
     }
 
-    pub(crate) async fn discard(mut self) -> io::Result<()> {
+    /// Skips the body, so that the connection can carry a rejection.
+    ///
+    /// # Errors
+    /// When the connection fails.
+    pub async fn discard(mut self) -> io::Result<()> {
         tokio::io::copy(&mut self.0, &mut tokio::io::sink()).await?;
         self.finish(())
     }

@@ -6,6 +6,7 @@
 
 mod consumers;
 mod crowds;
+mod job_requests;
 mod long_commands;
 mod tasks;
 

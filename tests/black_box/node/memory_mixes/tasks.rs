@@ -77,7 +77,7 @@ pub(super) fn expect_equal(first: &Container, others: &[Container]) {
 }
 
 /// A small node that only keys fill.
-fn plain_mix(seed: u64) -> Mix {
+pub(super) fn plain_mix(seed: u64) -> Mix {
     Mix {
         mebibytes: 128,
         shards: 1,
@@ -89,7 +89,7 @@ fn plain_mix(seed: u64) -> Mix {
     }
 }
 
-fn join(mix: &Mix, first: &Container) -> [Container; 2] {
+pub(super) fn join(mix: &Mix, first: &Container) -> [Container; 2] {
     [1, 2].map(|number| Container::start(mix, number, Some(token(&first.node))))
 }
 
