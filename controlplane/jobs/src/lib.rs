@@ -99,7 +99,7 @@ pub use state::{
 };
 pub use submissions::Submission;
 pub use tasks::backup::{Collisions, DamagedTasks, ExportedTasks, RestoreProgress, TaskCursor};
-pub use tasks::memory::{NoRoomToRestore, REQUEST_COPIES, TASK_MEMORY, TaskMemory};
+pub use tasks::memory::{NoRoomToRestore, TASK_MEMORY, TaskMemory, reserve_request};
 pub use tasks::{
     InvalidTask, MAX_ID_BYTES, MAX_TASK_REQUEST_BYTES, MAX_TASKS_PER_REQUEST, NewTask, Rows,
     TaskChange, TaskError, TaskInput, Tasks, check_tasks,

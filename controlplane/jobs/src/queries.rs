@@ -22,6 +22,7 @@ use super::scheduler::{
 use super::service::JobService;
 use super::state::RunId;
 use super::tasks::NewTask;
+use super::tasks::memory::reserve_request;
 use super::worker::{self, OUTPUT_PART};
 
 /// The admin port's handle on the jobs of a node.
@@ -169,11 +170,14 @@ impl JobQueries {
         tasks: Vec<NewTask>,
     ) -> Result<Vec<Result<RunId, TaskRejection>>, JobError> {
         let count = tasks.len();
+        let refuse_all = || Ok(vec![Err(TaskRejection::Full); count]);
+
+        let Some(_reservation) = reserve_request(tasks.iter().map(NewTask::size).sum()) else {
+            return refuse_all();
+        };
 
         match self.ask_new(SchedulerCall::EnqueueEach(job, tasks.into())).await {
-            Err(error) if error.status == NO_ROOM_STATUS => {
-                Ok(vec![Err(TaskRejection::Full); count])
-            }
+            Err(error) if error.status == NO_ROOM_STATUS => refuse_all(),
             results => results,
         }
     }

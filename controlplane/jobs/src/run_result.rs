@@ -29,6 +29,11 @@ pub struct RunResult {
 }
 
 impl RunResult {
+    /// The total size of the output and the values.
+    pub(super) fn bytes(&self) -> usize {
+        self.output.len() + self.values.values().map(String::len).sum::<usize>()
+    }
+
     /// The total size of the values that only a `withItemsFrom` list can reach.
     pub(super) fn list_bytes(&self) -> usize {
         self.values.values().map(String::len).filter(|bytes| *bytes > MAX_OUTPUTS_BYTES).sum()

@@ -5,10 +5,10 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::Response;
-use base::room::{self, Need, Reservation, STEP_BYTES};
+use base::room::{self, Need, STEP_BYTES};
 use documents::resources::MAX_FILE;
 use http_body_util::BodyExt;
-use jobs::{MAX_TASK_REQUEST_BYTES, REQUEST_COPIES};
+use jobs::{MAX_TASK_REQUEST_BYTES, reserve_request};
 
 use super::jobs::rejection;
 use super::routes;
@@ -26,20 +26,19 @@ pub(super) async fn ask_for_room(request: Request, next: Next) -> Response {
 
     let bytes = match receive(body, MAX_TASK_REQUEST_BYTES).await {
         Ok(Some(bytes)) => bytes,
-        Ok(None) => return no_room(),
+        Ok(None) => {
+            jobs::TASK_MEMORY.count_refusal(None, None);
+            return no_room();
+        }
         Err(error) => {
             let message = format!("Failed to buffer the request body: {error}");
             return rejection(StatusCode::BAD_REQUEST, message);
         }
     };
 
-    let reservation = match bytes.len() {
-        STEP_BYTES..=MAX_TASK_REQUEST_BYTES => {
-            Reservation::new(Need::Work, REQUEST_COPIES * bytes.len())
-        }
-        _ => Some(Reservation::default()),
-    };
-    let Some(_reservation) = reservation else { return no_room() };
+    // The handler rejects an oversized body without copying it.
+    let request_bytes = if bytes.len() > MAX_TASK_REQUEST_BYTES { 0 } else { bytes.len() };
+    let Some(_reservation) = reserve_request(request_bytes) else { return no_room() };
 
     next.run(Request::from_parts(head, Body::from(bytes))).await
 }
@@ -84,6 +83,5 @@ async fn receive(mut body: Body, max_bytes: usize) -> Result<Option<Vec<u8>>, ax
 }
 
 fn no_room() -> Response {
-    jobs::TASK_MEMORY.count_refusal(None, None);
     rejection(StatusCode::TOO_MANY_REQUESTS, NO_ROOM.into())
 }

@@ -282,7 +282,8 @@ impl Watch {
         self.shards[0].memory_pressure.set(limits);
 
         let for_tasks = room.above(Need::Write) - self.task_reserve.bytes() as i64;
-        TASK_MEMORY.set_room((room.free < AMPLE_BYTES).then_some(for_tasks.max(0) as u64));
+        let is_ample = room.free.saturating_sub(self.task_reserve.bytes()) >= AMPLE_BYTES;
+        TASK_MEMORY.set_room((!is_ample).then_some(for_tasks.max(0) as u64));
 
         let page_ceiling = room.cache_limit(self.heap.peak_pages.max(held.pages));
         self.shards[0].response_cache.set_ceiling(page_ceiling as usize);

@@ -156,7 +156,8 @@ pub(super) fn room_for_clients(clients: u64, limit: u64) -> u64 {
     bytes.min(limit / MAX_SHARE_DIVISOR)
 }
 
-/// The further bytes that keys, caches and new tasks must leave free, so that all tasks can be deleted.
+/// The further bytes that keys, caches and new tasks must leave free, so that all tasks and runs can be
+/// cancelled.
 #[derive(Debug, Default)]
 pub(super) struct TaskReserve {
     bytes: u64,

@@ -7,7 +7,6 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::room::{Need, Reservation, STEP_BYTES};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use net::peer_services::JOB_CALLS;
@@ -29,7 +28,7 @@ use crate::protocol::{
 use crate::scheduler::RequestError;
 use crate::state::WorkerId;
 use crate::tasks::TaskError;
-use crate::{REQUEST_COPIES, TASK_MEMORY};
+use crate::tasks::memory::reserve_request;
 
 const LOG_TARGET: &str = "controlplane::jobs::member";
 
@@ -214,15 +213,9 @@ impl Service for JobState {
         body: Body<'a>,
     ) -> BoxFuture<'a, io::Result<Result<Vec<u8>, CallRejection>>> {
         async move {
-            let bytes = body.length() as usize;
-            let reservation = if call == ASK && bytes >= STEP_BYTES {
-                Reservation::new(Need::Work, bytes.saturating_mul(REQUEST_COPIES))
-            } else {
-                Some(Reservation::default())
-            };
+            let request_bytes = if call == ASK { body.length() as usize } else { 0 };
 
-            let Some(_reservation) = reservation else {
-                TASK_MEMORY.count_refusal(None, None);
+            let Some(_reservation) = reserve_request(request_bytes) else {
                 body.discard().await?;
 
                 let reply: Reply = Err(RequestError::Task(TaskError::OutOfMemory).into());

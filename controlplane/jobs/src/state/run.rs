@@ -233,6 +233,14 @@ impl Ending {
 }
 
 impl Run {
+    /// The total size of the run's item and parameters.
+    pub(crate) fn input_bytes(&self) -> usize {
+        let item_bytes = self.part.as_ref().map_or(0, |part| part.item.len());
+        let parameters = self.parameters.iter().map(|(name, value)| name.len() + value.len());
+
+        item_bytes + parameters.sum::<usize>()
+    }
+
     /// A run that waits for its first attempt.
     pub(crate) fn new(job: JobName, scheduled: Timestamp, cause: Cause) -> Self {
         Self {

@@ -42,11 +42,7 @@ fn cancel_bytes(run: &Run) -> usize {
         return 0;
     }
 
-    let item_bytes = run.part.as_ref().map_or(0, |part| part.item.len());
-    let parameter_bytes: usize =
-        run.parameters.iter().map(|(name, value)| name.len() + value.len()).sum();
-
-    CANCEL_BYTES + CANCEL_COPIES * (item_bytes + parameter_bytes)
+    CANCEL_BYTES + CANCEL_COPIES * run.input_bytes()
 }
 
 /// A run in a chunk.

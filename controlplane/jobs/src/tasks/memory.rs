@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+use base::room::{Need, Reservation, STEP_BYTES};
 use documents::schedule::JobName;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -18,7 +19,7 @@ use crate::state::{State, WorkerId};
 
 /// The copies of a request's body until the scheduler has counted its tasks: received, parsed, packed,
 /// and for the log.
-pub const REQUEST_COPIES: usize = 4;
+pub(crate) const REQUEST_COPIES: usize = 4;
 
 /// The approximate memory of a task besides its data.
 pub(crate) const RECORD_BYTES: usize = 128;
@@ -46,6 +47,20 @@ pub static TASK_MEMORY: TaskMemory = TaskMemory {
     refusals: AtomicU64::new(0),
     latest_refusal: Mutex::new(Refusal { largest_job: None, lacking_node: None }),
 };
+
+/// Reserves the memory for the copies of a request of `bytes`. `None` if the node has no room. A short
+/// request always passes, so that the tasks of a full node can be deleted.
+pub fn reserve_request(bytes: usize) -> Option<Reservation> {
+    if bytes < STEP_BYTES {
+        return Some(Reservation::default());
+    }
+
+    let reservation = Reservation::new(Need::Work, bytes.saturating_mul(REQUEST_COPIES));
+    if reservation.is_none() {
+        TASK_MEMORY.count_refusal(None, None);
+    }
+    reservation
+}
 
 /// The type of [`TASK_MEMORY`].
 #[derive(Debug)]

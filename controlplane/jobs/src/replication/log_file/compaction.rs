@@ -14,6 +14,8 @@ use crate::state::{Change, State};
 
 /// Number of changes per record in a compacted log.
 const PART: usize = 1_000;
+/// Size of the runs' data from which a record ends. Writing or reading one takes several times as much.
+const PART_BYTES: usize = 128 << 10;
 /// A snapshot is synced after this many bytes. One sync of all would stall the commits of the log.
 const SYNC_BYTES: usize = 4 << 20;
 
@@ -39,14 +41,7 @@ impl Snapshot {
         let mut synced = 0;
         let mut changes = state.snapshot();
         loop {
-            let mut part = Vec::new();
-            // Rows of tasks are large enough for a record of their own.
-            while part.len() < PART
-                && !matches!(part.last(), Some(Change::Task(_)))
-                && let Some(change) = changes.next()
-            {
-                part.push(change);
-            }
+            let part = next_part(&mut changes);
             if part.is_empty() {
                 break;
             }
@@ -68,6 +63,28 @@ impl Snapshot {
         drop(to);
         Ok(Self { file, length: length as u64 })
     }
+}
+
+/// Takes the changes of the next record.
+fn next_part(changes: &mut impl Iterator<Item = Change>) -> Vec<Change> {
+    let mut part = Vec::new();
+    let mut bytes = 0;
+
+    while part.len() < PART
+        && bytes < PART_BYTES
+        && let Some(change) = changes.next()
+    {
+        bytes += match &change {
+            Change::Run(_, run) => {
+                run.input_bytes() + run.result.as_ref().map_or(0, |it| it.bytes())
+            }
+            // Rows of tasks are large enough for a record of their own.
+            Change::Task(_) => PART_BYTES,
+            _ => 0,
+        };
+        part.push(change);
+    }
+    part
 }
 
 /// A snapshot that another thread is writing. Dropping this cancels it.
@@ -113,5 +130,26 @@ impl Drop for Compaction {
     fn drop(&mut self) {
         self.is_cancelled.store(true, Ordering::Relaxed);
         drop(self.thread.take().map(JoinHandle::join));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::Timestamp;
+
+    use super::*;
+    use crate::state::{Cause, Run, RunId};
+
+    #[test]
+    fn large_parameters_end_a_record_early() {
+        let part_len = |value_bytes: usize| {
+            let mut run = Run::new("a".into(), Timestamp::UNIX_EPOCH, Cause::Request);
+            run.parameters.insert("A".into(), "x".repeat(value_bytes));
+
+            next_part(&mut std::iter::repeat(Change::Run(RunId(1), run.into()))).len()
+        };
+
+        assert_eq!(part_len(10), PART);
+        assert_eq!(part_len(4_095), PART_BYTES / 4_096);
     }
 }
