@@ -28,7 +28,7 @@ fn expect_no_room(container: &Container, error: &str) {
 }
 
 #[test]
-#[ignore = "ci: needs root"]
+#[ignore = "all: slow, needs root"]
 fn a_full_node_refuses_a_backlog_of_runs_and_starts_other_jobs() {
     isolated(|| {
         let mix = plain_mix(2_000_010);

@@ -105,7 +105,9 @@ impl Container {
     fn start(mix: &Mix, number: usize, join: Option<String>) -> Self {
         // The temporary directory may be a tmpfs, which counts as memory.
         let parent = std::env::var("MIX_DIR").unwrap_or(env!("CARGO_TARGET_TMPDIR").into());
-        let name = format!("mix-{}-{}-{number}", std::process::id(), mix.seed);
+        // Tests that run at once may use the same seed.
+        static STARTED: AtomicU64 = AtomicU64::new(0);
+        let name = format!("mix-{}-{}", std::process::id(), STARTED.fetch_add(1, Relaxed));
         let data = Folder(Path::new(&parent).join(name));
         let group = MemoryGroup::new(mix.mebibytes);
 
