@@ -137,7 +137,12 @@ impl Selector {
 
     pub(super) fn apply(&mut self, rule: &[u8]) -> Result<(), RuleError> {
         const RULE_NS: u64 = 2_000;
-        base::spend(RULE_NS);
+        const COMPARISON_NS: u64 = 10;
+
+        // A new pattern is compared with each known one.
+        let keys = self.keys.as_ref().map_or(0, Vec::len);
+        let channels = self.channels.as_ref().map_or(0, Vec::len);
+        base::spend(RULE_NS + COMPARISON_NS * (keys + channels) as u64);
 
         match rule.to_ascii_lowercase().as_slice() {
             b"allkeys" | b"~*" => self.keys = None,

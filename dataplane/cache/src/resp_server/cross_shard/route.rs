@@ -730,7 +730,7 @@ impl<D: Driver> RequestContext<'_, D> {
         }
         specs.extend(operation.commands());
         let watches = specs.iter().any(|spec| spec.name == "watch");
-        let keys = spec.keys.positions(args.len()).filter(|_| watches);
+        let keys = spec.keys.positions(args.len()).take_while(|_| watches);
         let db = self.conn.session.db;
         let watch: Vec<(DbId, Box<[u8]>)> = keys.map(|n| (db, args.at(n).into())).collect();
         let client = self.conn.session.id;
