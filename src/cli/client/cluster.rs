@@ -243,6 +243,13 @@ fn restore(options: &RestoreOptions) -> Result<(), String> {
         let mut backup =
             FullBackup::read(file, options.tasks).map_err(|error| error.to_string())?;
         backup.configuration = select(backup.configuration);
+
+        if options.runs && backup.has_assumed_runs {
+            eprintln!(
+                "warning: --runs: the backup has no unfinished runs; 0.5.0 and earlier did not save them"
+            );
+        }
+
         if !options.dry_run {
             let scope = RestoreScope {
                 replaces_keys: options.replace,

@@ -209,6 +209,8 @@ pub(crate) struct FullBackup {
     quotas: String,
     tasks: TaskFile,
     runs: String,
+    /// Whether `runs` is derived from the documents, because the backup has no such file.
+    pub(crate) has_assumed_runs: bool,
 }
 
 /// The flags of `restore --all`.
@@ -257,8 +259,9 @@ impl FullBackup {
             return Err(FullBackupError::NoTasks(directory.join(TASKS)));
         }
 
-        let runs = if runs.is_empty() { configuration.assumed_runs() } else { runs };
-        Ok(Self { configuration, quotas, tasks: TaskFile::parse(tasks)?, runs })
+        let has_assumed_runs = runs.is_empty();
+        let runs = if has_assumed_runs { configuration.assumed_runs() } else { runs };
+        Ok(Self { configuration, quotas, tasks: TaskFile::parse(tasks)?, runs, has_assumed_runs })
     }
 
     /// The number of tasks, for messages.
@@ -278,7 +281,7 @@ pub(crate) fn restore_all(
     access: &CacheAccess,
     scope: RestoreScope,
 ) -> Result<(), String> {
-    let FullBackup { configuration, quotas, tasks, runs } = backup;
+    let FullBackup { configuration, quotas, tasks, runs, .. } = backup;
     let status = status_with_token(admin)?;
     if let Some(reason) = status.read_only.as_ref().filter(|_| configuration.documents() > 0) {
         return Err(format!("the backup has documents, and {reason}"));

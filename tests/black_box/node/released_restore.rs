@@ -70,6 +70,19 @@ fn a_backup_with_tasks_opens() {
 
 #[test]
 #[ignore = "ci: slow"]
+fn a_backup_without_runs_says_so() {
+    let dir = unpack(RELEASE, ARCHIVE);
+    let node = start(&dir, "new", &ANY_PEER_PORT);
+    let backup = dir.path(BACKUP).display().to_string();
+
+    let restored = run_with(node.admin, &["cluster", "restore", "--all", "--runs", &backup], "");
+
+    assert!(restored.good, "{}", restored.err);
+    assert!(restored.err.contains("the backup has no unfinished runs"), "{}", restored.err);
+}
+
+#[test]
+#[ignore = "ci: slow"]
 fn restored_tasks_and_a_proxy_only_member_open() {
     let dir = unpack(RELEASE, ARCHIVE);
     let node = start(&dir, RESTORED, &ANY_PEER_PORT);
