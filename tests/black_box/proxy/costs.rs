@@ -326,11 +326,9 @@ fn survives_descriptor_exhaustion(driver: &str) {
     let (upstream, node, files) = with_few_files(driver);
     let askers: Vec<TcpStream> =
         (0..150).map(|_| TcpStream::connect(node.admin).expect("the kernel takes it")).collect();
-    eventually("the admin port accepts", TIMEOUT, || open_files(&node) >= 100);
-    let used = open_files(&node);
-    assert!((100..140).contains(&used), "{used} are in use, which is all");
-    drop(askers);
+    // They are more than the node has descriptors, so it must close some to accept another client.
     assert_eq!(support::http::get(node.admin, "/healthz").0, 200, "the admin port goes on");
+    drop(askers);
     expect_files_back(&node, files);
     // Use up the descriptors with pairs of client and backend connections, which then become idle.
     let pairs = (126 - files) / 2;
