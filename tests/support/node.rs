@@ -260,24 +260,17 @@ impl Node {
 
     /// Resident memory in bytes.
     pub fn resident_bytes(&self) -> u64 {
-        self.status_bytes("VmRSS:")
+        status_bytes(self.pid(), "VmRSS:")
     }
 
     /// The highest resident memory so far, in bytes.
     pub fn peak_resident_bytes(&self) -> u64 {
-        self.status_bytes("VmHWM:")
+        status_bytes(self.pid(), "VmHWM:")
     }
 
     /// Resident memory without the program's code, which is paged in at unpredictable times.
     pub fn anonymous_bytes(&self) -> u64 {
-        self.status_bytes("RssAnon:")
-    }
-
-    fn status_bytes(&self, field: &str) -> u64 {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.pid())).expect("status");
-        let line = status.lines().find_map(|l| l.strip_prefix(field)).expect("the field");
-        let kb: u64 = line.trim().trim_end_matches(" kB").parse().expect("a number of kB");
-        kb << 10
+        status_bytes(self.pid(), "RssAnon:")
     }
 
     /// Returns the CPU time used so far by all threads of the node.
@@ -320,6 +313,14 @@ impl Drop for Node {
         let _ = self.child.wait();
         let _ = fs::remove_dir_all(&self.dir);
     }
+}
+
+/// Reads a size from `/proc/PID/status`.
+pub(crate) fn status_bytes(pid: u32, field: &str) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("status");
+    let line = status.lines().find_map(|l| l.strip_prefix(field)).expect("the field");
+    let kb: u64 = line.trim().trim_end_matches(" kB").parse().expect("a number of kB");
+    kb << 10
 }
 
 fn output_in(dir: &Path) -> String {

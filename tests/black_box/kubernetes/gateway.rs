@@ -69,6 +69,37 @@ fn the_chart_serves_gateways_through_faults() {
     });
 }
 
+#[test]
+#[ignore = "all: needs root"]
+fn the_gateway_keeps_no_values_of_opaque_secrets() {
+    const SECRETS: usize = 100;
+    const VALUE_BYTES: usize = 500_000;
+
+    let machines = Machines::new(1);
+    machines.on(0, || {
+        let api = ApiServer::start();
+        let _backends = start_backends();
+        api.install_gateway_api(&["GatewayClass", "Gateway", "HTTPRoute"]);
+        api.install_chart("corelane", &[]);
+        let gateway = api.run(&api.container_of("corelane")).started();
+        serves_a_route(&api);
+        add_service(&api, "shop", "cart", "b");
+        await_outcome(proxy(), "cart.test/", "b");
+        let before = gateway.anonymous_bytes();
+
+        let entries = format!("stringData: {{password: {}}}", "x".repeat(VALUE_BYTES));
+        for number in 0..SECRETS {
+            api.apply("Secret", &format!("shop/unrelated-{number}"), &entries);
+        }
+
+        // The gateway gets the Secrets in order, so it has seen all once it knows a later one.
+        authenticates(&api);
+
+        let growth = gateway.anonymous_bytes().saturating_sub(before);
+        assert!(growth < (SECRETS * VALUE_BYTES / 2) as u64, "it has grown by {growth} bytes");
+    });
+}
+
 fn metric(name: &str) -> u64 {
     let page = http::get(on_machine(0, HEALTH_PORT), "/metrics").2;
     let value = page.lines().find_map(|line| line.strip_prefix(&format!("corelane_{name} ")));

@@ -48,6 +48,11 @@ impl Process {
         self.child.id()
     }
 
+    /// Resident memory without the program's code.
+    pub fn anonymous_bytes(&self) -> u64 {
+        node::status_bytes(self.pid(), "RssAnon:")
+    }
+
     pub fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(&self.child), signal).expect("signal the process");
     }

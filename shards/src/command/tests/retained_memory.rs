@@ -163,6 +163,18 @@ fn scripts_of_eval_give_way_but_loaded_ones_stay() {
 }
 
 #[test]
+fn script_flush_frees_loaded_scripts_without_room() {
+    let mut client = client_near_limit();
+    for n in 0..100 {
+        client.run_line(&format!("SCRIPT LOAD return({n})--{}", "x".repeat(10_000)));
+    }
+    assert!(client.shard.scripts.text_bytes() > 1_000_000);
+
+    assert_eq!(with_source(no_room, || client.run_line("SCRIPT FLUSH")), "+OK");
+    assert_eq!(client.shard.scripts.text_bytes(), 0);
+}
+
+#[test]
 fn a_long_line_for_monitors_is_truncated_without_room() {
     let value = vec![b'x'; 1_000_000];
     let args = OwnedArgs::of(&[b"ECHO", &value]);
