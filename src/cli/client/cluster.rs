@@ -246,7 +246,8 @@ fn restore(options: &RestoreOptions) -> Result<(), String> {
 
         if options.runs && backup.has_assumed_runs {
             eprintln!(
-                "warning: --runs: the backup has no unfinished runs; 0.5.0 and earlier did not save them"
+                "warning: --runs: the backup has no unfinished runs; if it is from 0.5.0 or \
+                 earlier, they were not saved"
             );
         }
 

@@ -326,7 +326,7 @@ fn survives_descriptor_exhaustion(driver: &str) {
     let (upstream, node, files) = with_few_files(driver);
     let askers: Vec<TcpStream> =
         (0..150).map(|_| TcpStream::connect(node.admin).expect("the kernel takes it")).collect();
-    // They are more than the node has descriptors, so it must close some to accept another client.
+    // The idle clients outnumber the node's descriptors, so it must close some to accept another.
     assert_eq!(support::http::get(node.admin, "/healthz").0, 200, "the admin port goes on");
     drop(askers);
     expect_files_back(&node, files);
