@@ -28,7 +28,8 @@ impl SmallDisk {
 
     /// Fills all free space with a ballast file.
     pub fn fill(&self) {
-        let mut file = File::create(self.ballast()).expect("a file");
+        let mut file =
+            File::options().create(true).append(true).open(self.ballast()).expect("a file");
         let mut size = 1 << 20;
         while size > 0 {
             if file.write_all(&vec![1; size]).is_err() {

@@ -312,8 +312,11 @@ impl Cluster {
         let disk_full_count =
             |cluster: &Self| cluster.node(SMALL).output().matches("No space left").count();
         let before = disk_full_count(self);
-        self.disk.fill();
-        eventually("the disk is full", SOON, || disk_full_count(self) > before);
+        // The node frees space whenever it replaces a file.
+        eventually("the disk is full", SOON, || {
+            self.disk.fill();
+            disk_full_count(self) > before
+        });
         history.more_writes(5);
         self.disk.free();
 
