@@ -63,22 +63,53 @@ fn sampled_procedures_lose_nothing() {
     run(survivor, &sample, &mut rng);
 }
 
-/// `CORELANE_CASE='Spare, stopped'` runs only the cases with that text in their name.
+/// Follows every procedure for one survivor. All survivors together would exceed a test's timeout.
+///
+/// `CORELANE_CASE=salvage` runs only the procedures with that text in their name.
+fn run_all(survivor: Survivor) {
+    let text = std::env::var("CORELANE_CASE").unwrap_or_default();
+
+    let mut procedures = PROCEDURES.to_vec();
+    procedures.retain(|(name, _)| name.contains(&text));
+    assert!(!procedures.is_empty(), "no procedure has {text} in its name");
+
+    run(survivor, &procedures, &mut Rng::new(seed()));
+}
+
 #[test]
 #[ignore = "all: slow, needs root"]
-fn all_procedures_lose_nothing() {
-    let text = std::env::var("CORELANE_CASE").unwrap_or_default();
-    let mut rng = Rng::new(seed());
-    let mut count = 0;
+fn all_procedures_lose_nothing_with_a_primary() {
+    run_all(Survivor::Primary);
+}
 
-    for survivor in Survivor::ALL {
-        let mut procedures = PROCEDURES.to_vec();
-        procedures.retain(|(name, _)| format!("{survivor:?}, {name}").contains(&text));
+#[test]
+#[ignore = "all: slow, needs root"]
+fn all_procedures_lose_nothing_with_a_replica_in_sync() {
+    run_all(Survivor::ReplicaInSync);
+}
 
-        count += procedures.len();
-        run(survivor, &procedures, &mut rng);
-    }
-    assert!(count > 0, "no case has {text} in its name");
+#[test]
+#[ignore = "all: slow, needs root"]
+fn all_procedures_lose_nothing_with_a_stale_replica() {
+    run_all(Survivor::StaleReplica);
+}
+
+#[test]
+#[ignore = "all: slow, needs root"]
+fn all_procedures_lose_nothing_with_a_spare() {
+    run_all(Survivor::Spare);
+}
+
+#[test]
+#[ignore = "all: slow, needs root"]
+fn all_procedures_lose_nothing_with_a_member_without_a_vote() {
+    run_all(Survivor::MemberWithoutVote);
+}
+
+#[test]
+#[ignore = "all: slow, needs root"]
+fn all_procedures_lose_nothing_with_a_single_node_with_workers() {
+    run_all(Survivor::SingleWithWorkers);
 }
 
 #[test]
